@@ -21,9 +21,11 @@ from agentraft_ray.actors.fleet.status import FleetStatus, ShadowStatus, Verifie
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, Version
 from agentraft_ray.cluster._model_starts import ModelStart, check_fit
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Fleet", "FleetStatus", "require_models", "use_fleet", "version_of"]
 
@@ -47,7 +49,7 @@ class Fleet:
         self._check = check
         self._applications = Applications(settings)
 
-    def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
+    def deploy(self, name: str, verifier: VerifierLike) -> FleetVerifier:
         """Start a verifier's models, and then make it the live version of `name`.
 
         Runs in progress switch to the new version, as in `promote`. The models keep a replica
@@ -73,7 +75,7 @@ class Fleet:
         self._publish(change, version)
         return reference
 
-    def shadow(self, name: str, verifier: Verifier) -> None:
+    def shadow(self, name: str, verifier: VerifierLike) -> None:
         """Start a new version in shadow mode, replacing any earlier shadow version.
 
         The shadow version verifies outputs after the live version has decided. Runs never wait for
@@ -254,9 +256,10 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
         loop.stop()
 
 
-def version_of(verifier: Verifier) -> Version:
+def version_of(given: VerifierLike) -> Version:
     """Serialize a verifier for deployment, or raise `InvalidConfig`."""
-    if not isinstance(verifier, Verifier) or uses_fleet(verifier):
+    verifier = as_verifier(given)
+    if uses_fleet(verifier):
         raise InvalidConfig(
             "verifier must be a Verifier that does not contain a FleetVerifier, got "
             f"{type(verifier).__name__}."

@@ -20,7 +20,7 @@ from agentraft_ray._providers.connections import (
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.fleet.applications import Applications
-from agentraft_ray.actors.fleet.batching import Batcher, Result
+from agentraft_ray.actors.fleet.batching import Result, ScoreSender
 from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, ShadowResults
 from agentraft_ray.actors.fleet.use import ModelUse
@@ -28,7 +28,7 @@ from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
 
 __all__ = ["REFRESH_S", "FleetMember", "load_verifier", "shared_applications"]
@@ -55,7 +55,7 @@ class FleetMember:
         self._applications = applications
         self._id = secrets.token_hex(8)
         self._use = ModelUse(applications)
-        self._batchers: dict[EngineSettings, Batcher] = {}
+        self._senders: dict[EngineSettings, ScoreSender] = {}
         self._table = FleetTable()
         self._read_at = -math.inf
         self._reading = asyncio.Lock()
@@ -66,18 +66,18 @@ class FleetMember:
         self._reporter: asyncio.Task[None] | None = None
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[str]
+        self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs on a replica of the model."""
-        if settings not in self._batchers:
-            self._batchers[settings] = Batcher(partial(self._send, settings))
-        return await self._use.run(settings, partial(self._batchers[settings].score, inputs))
+        if settings not in self._senders:
+            self._senders[settings] = ScoreSender(partial(self._send, settings))
+        return await self._use.run(settings, partial(self._senders[settings].score, inputs))
 
     def outage(self, settings: EngineSettings) -> VerifierFault | None:
         """Return the reason why requests for a model are waiting, if it is not running."""
         return self._use.outage(settings)
 
-    async def _send(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
+    async def _send(self, settings: EngineSettings, batch: list[Sequence[Input]]) -> list[Result]:
         results: list[Result] | VerifierFault = await self._applications.call(
             settings, "score", batch
         )

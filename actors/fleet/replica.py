@@ -21,7 +21,7 @@ from agentraft_ray.actors.fleet.batching import Result
 from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.status import ServerStatus
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input
 from agentraft_ray.verifier.vllm._server import SupervisedServer
 
 __all__ = ["Replica"]
@@ -61,7 +61,7 @@ class Replica:
             raise InvalidConfig(fault.message)
         self._monitor = asyncio.create_task(self._exit_with_server())
 
-    async def score(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
+    async def score(self, settings: EngineSettings, batch: list[Sequence[Input]]) -> list[Result]:
         """Score each request separately, so that an invalid one fails no other."""
         self._change_depth(len(batch))
         try:

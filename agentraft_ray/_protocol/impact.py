@@ -17,7 +17,9 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     Certificate,
+    CheckRequested,
     ChildCharged,
+    CommitBlamed,
     CostReported,
     OutputProposed,
     Record,
@@ -25,6 +27,7 @@ from agentraft_ray._protocol.records import (
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
+    verdict_in,
 )
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
@@ -79,6 +82,7 @@ class Impact(msgspec.Struct, gc=False):
         replies: The first reply of each uncommitted step.
         steps: The strongest intervention in each step or its children, by position in the block.
         repeated: The steps under an error bound that an operator or reviewer has started again.
+        verdicts: The score and finding of each step's latest verdict, by position in the block.
     """
 
     baseline: FirstReply | None = None
@@ -87,6 +91,7 @@ class Impact(msgspec.Struct, gc=False):
     replies: dict[int, FirstReply] = {}
     steps: dict[int, str] = {}
     repeated: frozenset[int] = frozenset()
+    verdicts: dict[int, tuple[float | None, str]] = {}
 
     def add(self, record: Record, position: int, plan: Plan, before: Cost, after: Cost) -> None:
         """Account for a record that has changed the run's cost from `before` to `after`."""
@@ -105,15 +110,27 @@ class Impact(msgspec.Struct, gc=False):
                 cause = record.cause if isinstance(record, AttemptFailed) else ""
                 if not is_extra and cause == FailureCause.NO_MAJORITY.value:
                     self._add_reply(record.step, UNKNOWN_REPLY, plan)
+            case CheckRequested():
+                is_extra = True
+                self.replies.setdefault(record.step, FirstReply(position, record.output.digest))
+            case CommitBlamed():
+                is_extra, finding = True, record.reasoning or record.hint
+                self.verdicts[record.accuser % plan.width] = record.score, finding
             case RolledBack():
-                is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
-                # A child's revision is part of its parent's retry, which the parent's bound covers.
-                if record.then != "revise" or record.suspect in plan.covered:
-                    self.note(record.suspect, ROLLBACK, plan)
+                is_extra = True
+                self._add_rollback(record, plan)
             case _:
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
             self.extra = self.extra + after.less(before)
+
+    def _add_rollback(self, record: RolledBack, plan: Plan) -> None:
+        self.baseline = self.baseline or UNKNOWN_REPLY
+        for step, _ in record.removed:
+            self.verdicts.pop(step % plan.width, None)
+        # A child's revision is part of its parent's retry, which the parent's bound covers.
+        if record.then != "revise" or record.suspect in plan.covered:
+            self.note(record.suspect, ROLLBACK, plan)
 
     def _add_call(self, record: CallRecorded, plan: Plan) -> bool:
         """Account for a call, and return True unless it is part of its step's first reply."""
@@ -143,7 +160,9 @@ class Impact(msgspec.Struct, gc=False):
         self, record: StepCommitted | AttemptRejected | OutputProposed, position: int, plan: Plan
     ) -> bool:
         """Account for an output, and return True if its step has replied before."""
-        verdict = record.certificate
+        verdict = verdict_in(record) if isinstance(record, AttemptRejected) else record.certificate
+        if verdict is not None:
+            self.verdicts[verdict.step % plan.width] = verdict.score, verdict.finding
         if isinstance(record, OutputProposed):
             step, lineage, digest = record.step, record.lineage, record.output.digest
         else:

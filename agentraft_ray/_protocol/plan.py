@@ -7,7 +7,7 @@ that produced it. The plan's digest is the pipeline's fingerprint. A repeated bl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Literal, NamedTuple
 
@@ -29,6 +29,7 @@ __all__ = [
     "fingerprint_of",
     "identifying_part",
     "plan_of",
+    "stage_with_new_voters",
 ]
 
 _MAX_LISTED_STEPS = 10
@@ -62,6 +63,17 @@ class Stage(NamedTuple):
     margin: int
 
 
+def stage_with_new_voters(stages: Sequence[Sequence[str]], current: int) -> int | None:
+    """Return the first stage after `current` that repeats none of the voters so far, or None.
+
+    >>> stage_with_new_voters([["small"], ["small"], ["large"]], 0)
+    2
+    """
+    asked = {voter for stage in stages[: current + 1] for voter in stage}
+    later = range(current + 1, len(stages))
+    return next((number for number in later if asked.isdisjoint(stages[number])), None)
+
+
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of one step in a plan's block, the list of steps that the plan may repeat.
 
@@ -77,6 +89,10 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
         is_typed: See `Step.is_typed`. The fingerprint omits it.
         is_certified: Whether the step has an error bound. The fingerprint omits it.
+        prompts: `Step.prompt_texts` if there is no goal, so that labelled cases give a judge the
+            same prompt as the run. The fingerprint omits it.
+        placeholders: The names in the step's template, which are the default inputs of a trained
+            classifier. The fingerprint omits them.
     """
 
     name: str
@@ -98,6 +114,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     is_typed: bool = False
     shape: bytes = b""
     is_certified: bool = False
+    prompts: tuple[tuple[str, str, str], ...] = ()
+    placeholders: tuple[str, ...] = ()
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -269,6 +287,11 @@ class Plan:
         """Return the digest of the goal that the step's outputs are verified against."""
         return self.standards[index % self.width][0]
 
+    def verifiers(self, index: int) -> tuple[str, str]:
+        """Return the identities of the pipeline's verifier and of the step's own ("" for none)."""
+        own = self.policies.step_verifiers
+        return self.policies.verifier, own[index % self.width] if own else ""
+
     def policy_digest(self, index: int, verifier: str) -> bytes:
         """Return the digest of the step's verification policy.
 
@@ -347,6 +370,8 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "is_typed": False,
         "is_certified": False,
         "shape": b"",
+        "prompts": (),
+        "placeholders": (),
     }
     policies = Policies(
         verifier=spec.policies.verifier,

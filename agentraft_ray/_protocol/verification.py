@@ -8,9 +8,9 @@ from functools import partial
 
 import msgspec
 
-from agentraft_ray._protocol import budget, outage
+from agentraft_ray._protocol import budget, new_checks, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
-from agentraft_ray._protocol.blame_targets import target_of
+from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
 from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.history import REPEAT_NOTICE
 from agentraft_ray._protocol.messages import (
@@ -47,6 +47,7 @@ from agentraft_ray.taxonomy import (
     VerdictKind,
     VerificationResult,
     VerifierFault,
+    score_of,
 )
 
 __all__ = [
@@ -87,6 +88,8 @@ def verify(run: Run, attempt: Attempt) -> None:
         return
     state, step, output = run.state, attempt.step, attempt.payload.digest
     attempt.opinion, attempt.rejection = "", None
+    if step in state.checks and _check_stored_output(run, attempt, output):
+        return
     if finding := state.blame_of(step, output, attempt.sample):
         _collect(run, attempt, "checks", partial(_settle_blame, finding.verdict))
         return
@@ -103,6 +106,31 @@ def verify(run: Run, attempt: Attempt) -> None:
     _request(run, attempt)
 
 
+def _check_stored_output(run: Run, attempt: Attempt, output: bytes) -> bool:
+    """Verify a stored output, or begin to replace its commit. Return False if neither applies."""
+    if run.state.check_of(attempt.step, output):
+        run.announce("step_verifying", attempt.step, attempt.number)
+        _request(run, attempt)
+    elif run.state.has_commit(attempt.step):
+        run.persist(_proposal(run, attempt, None))
+        new_checks.blame_for_replacement(run, attempt, output)
+    else:
+        return False
+    return True
+
+
+def _stored_output_failed(
+    run: Run, attempt: Attempt, verdict: VerificationResult, target: BlameTarget
+) -> None:
+    """Handle a new verifier's rejection of a stored output, or its abstention."""
+    if new_checks.needs_review(run.state, attempt.step, verdict, target):
+        pass_to_human(run, attempt, verdict)
+    elif run.state.has_commit(attempt.step):
+        new_checks.blame(run, attempt, verdict, target, recheck=_recheck_of(verdict))
+    else:
+        reject(run, attempt, verdict)
+
+
 def _request(
     run: Run, attempt: Attempt, only: Members | None = None, candidate: Candidate | None = None
 ) -> None:
@@ -112,6 +140,7 @@ def _request(
     trace = run.state.trace_of(attempt.step, attempt.sample)
     attempt.phase = Phase.VERIFYING if only is None else Phase.COLLECTING
     attempt.due, attempt.trace = run.now + timeout_s, trace.digest
+    check = run.state.check_of(attempt.step, attempt.payload.digest)
     calls = {call.position for call in candidate.calls} if candidate else ()
     run.command(
         Verify(
@@ -124,6 +153,7 @@ def _request(
             budget.allowance(run, attempt),
             tuple(sorted({*trace.positions, *calls})) if calls else trace.positions,
             only=only,
+            standing=check.passed + check.undecided if check else (),
         )
     )
 
@@ -169,6 +199,8 @@ def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
     decisions = run.state.decisions
     decided = [decision.output for decision in decisions.of(attempt.step)]
     if not decided or attempt.is_held is not None or decisions.choice(attempt.step, output.digest):
+        return False
+    if new_checks.is_settled(run.state, attempt.step, output.digest):
         return False
     attempt.phase, attempt.due = Phase.COMPARING, None
     run.command(ComputeKeys(run.open_call(attempt), attempt.step, (*decided, output)))
@@ -258,6 +290,15 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             _settle_repeat(rejection, run, attempt)
         return
     attempt.cost = attempt.cost + event.cost
+    assert attempt.payload is not None
+    if check := run.state.check_of(attempt.step, attempt.payload.digest):
+        result = new_checks.with_standing(check, result)
+    _follow_verdict(run, attempt, result, is_stored=check is not None)
+
+
+def _follow_verdict(
+    run: Run, attempt: Attempt, result: VerificationResult, *, is_stored: bool
+) -> None:
     target = target_of(run.state, attempt.step, result)
     match result.kind:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
@@ -274,6 +315,8 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
             fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
             verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
+        case VerdictKind.REJECT | VerdictKind.ABSTAIN if is_stored:
+            _stored_output_failed(run, attempt, result, target)
         case _ if target.is_overruled or (
             target.is_due and _contradicts_human(run, attempt, result)
         ):
@@ -292,7 +335,8 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
 
 def _rejected_again(run: Run, attempt: Attempt, verdict: VerificationResult, repeats: int) -> None:
     """Handle a new rejection of a repeated output. A higher tier may overrule the first repeat."""
-    if repeats > 1 or attempt.opinion or attempt.spec.voters or verdict.is_fact:
+    is_final = verdict.is_fact or not verdict.is_retryable
+    if repeats > 1 or attempt.opinion or attempt.spec.voters or is_final:
         _settle_repeat(verdict, run, attempt)
     else:
         attempt.opinion, attempt.rejection = verdict.verifier, verdict
@@ -327,6 +371,8 @@ def _retry_or_propose(
     state, step = run.state, attempt.step
     is_picked = step in state.decisions.chosen
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
+    if not verdict.is_retryable:
+        is_last, is_doubtful = is_last or state.escalation(step) is None, True
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
     else:
@@ -406,7 +452,8 @@ def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[b
     for candidate in candidates:
         if finding := findings.get(candidate.output.digest, candidate.finding):
             reasoning += f"; the output of {candidate.first.name} did not pass ({finding})"
-    verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")
+    is_retryable = not run.state.history(attempt.step).was_doubted
+    verdict = VerificationResult.abstain(reasoning, verifier="vote", is_retryable=is_retryable)
     _propose(run, attempt, _certify_attempt(run, attempt, verdict), tuple(findings.items()))
 
 
@@ -481,6 +528,10 @@ def certify(
         sample,
         state.tally(step, output),
         findings=result.findings,
+        score=score_of(result),
+        is_retryable=result.is_retryable,
+        fleet=result.fleet,
+        member_scores=result.member_scores,
     )
 
 
@@ -489,6 +540,9 @@ def _certify_attempt(
 ) -> Certificate:
     assert attempt.payload is not None
     verdict = certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+    check = run.state.check_of(attempt.step, verdict.output)
+    if check and check.is_committed and (earlier := check.certificate):
+        verdict = msgspec.structs.replace(verdict, tally=earlier.tally, approval=earlier.approval)
     return msgspec.structs.replace(verdict, is_held=True) if attempt.is_held else verdict
 
 
@@ -496,7 +550,7 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
-    if run.state.rollbacks:  # See `RunState.awaits_recheck`.
+    if run.state.rollbacks or run.state.rechecked:  # See `awaits_recheck` and `is_stopped`.
         for other in list(run.attempts.values()):
             if other.phase is Phase.BLAME and not run.state.of(other.step).blame:
                 run.abandon(other)
@@ -579,6 +633,8 @@ def _settle_blame(
 ) -> None:
     """Handle a repeated output whose blame still holds. `found` has its checks' findings."""
     if attempt.spec.voters and not run.state.is_last_attempt(attempt.step):
+        # The blame causes this retry, so a doubt must not remove its hint.
+        found = found if found and found.is_retryable else None
         reject(run, attempt, with_findings(verdict, found))
     else:
         pass_to_human(run, attempt, with_findings(verdict, found))
@@ -621,6 +677,8 @@ def _repeated(record: AttemptRejected) -> VerificationResult:
         is_judged=True,
         findings=before.findings,
         skipped=record.skipped,
+        score=before.score,
+        is_retryable=before.is_retryable,
     )
 
 
@@ -635,6 +693,8 @@ def _from_memory(verdict: VerificationResult) -> VerificationResult:
         evidence=verdict.evidence,
         is_fact=verdict.is_fact,
         is_judged=verdict.is_judged,
+        score=score_of(verdict),
+        is_retryable=verdict.is_retryable,
     )
 
 
@@ -743,6 +803,8 @@ def _propose(
 ) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
+    if certificate.is_doubt:
+        outcome = "abstained"  # A classifier doubts a share of the right outputs by design.
     run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
     attempt.certificate, attempt.is_probe = certificate, False
     proposal = _proposal(run, attempt, certificate)
@@ -752,11 +814,14 @@ def _propose(
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
         remedy = "Pick a candidate" if certificate.is_disagreement else "Review the output"
+        reason, fields = _undecided_reason(run, certificate), {}
+        if not certificate.is_retryable:  # A parent step may show this error to its model.
+            reason, fields = f"{verifier} did not pass the output", {"is_exhausted": True}
         why = (
-            f"{_undecided_reason(run, certificate)}; on_undecided='fail' does not allow "
-            f"waiting for a human. {remedy}, or retry the run."
+            f"step {name!r}: {reason}; on_undecided='fail' does not allow waiting for a human. "
+            f"{remedy}, or retry the run."
         )
-        run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
+        run.fail(attempt.step, "OutputUndecided", why, verifier=verifier, **fields)
 
 
 def _await_approval(run: Run, attempt: Attempt) -> None:

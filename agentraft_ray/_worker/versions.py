@@ -9,7 +9,7 @@ import contextlib
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -35,10 +35,11 @@ from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.pipeline._prompt import Prompt
-from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = [
+    "SCORE_PART",
     "StepVersion",
     "bound_digests",
     "changed_parts",
@@ -48,6 +49,9 @@ __all__ = [
     "short_digest",
     "step_versions",
 ]
+
+SCORE_PART = "AgentRaft's definition of the score"
+"""A part of `bound_digests`. Up to release 0.5, thresholds applied to other numbers."""
 
 _MAX_DEPTH = 12  # The depth to which settings are compared. It also ends cycles.
 _SCALARS = (str, bytes, int, float)
@@ -64,12 +68,14 @@ class StepVersion:
             the step runs none of the user's code.
         has_source: Whether all that code is in files, so that `code` changes with it.
         source: A digest of the settings and code that produce a sample, without key and verifiers.
+        work: The `settings` that the step would have if no declared child had a verifier.
     """
 
     settings: dict[str, str]
     code: str
     has_source: bool
     source: str = ""
+    work: dict[str, str] = field(default_factory=dict)
 
 
 def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, StepVersion]:
@@ -142,7 +148,7 @@ def bound_digests(
             parts, policy, [*map(plan.name, plan.parents(at))]
         )
         digests["rollback_on_failure"] = short_digest(plan.policies.rollback_on_failure)
-    return digests
+    return digests | {SCORE_PART: "2"}
 
 
 def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:
@@ -177,11 +183,12 @@ def _own_digests(
     }
 
 
-def changed_parts(measured: Mapping[str, str], present: Mapping[str, str]) -> str:
+def changed_parts(
+    measured: Mapping[str, str], present: Mapping[str, str], *, has_threshold: bool
+) -> str:
     """Return the names of the parts that differ between two results of `bound_digests`, or ""."""
-    return ", ".join(
-        name for name in {**present, **measured} if present.get(name, "") != measured.get(name, "")
-    )
+    names = [name for name in {**present, **measured} if has_threshold or name != SCORE_PART]
+    return ", ".join(name for name in names if present.get(name, "") != measured.get(name, ""))
 
 
 def short_digest(*parts: object) -> str:
@@ -205,6 +212,9 @@ def _version(
         survey.code_digest(read),
         all(map(has_source, survey.modules)),
         short_digest(prompt, settings["output type"], own.code_digest(read)) if step.vote else "",
+        _Survey([step.fn], has_verifiers=False).settings(step, output, general)
+        if step.children
+        else settings,
     )
 
 
@@ -216,7 +226,8 @@ class _Survey:
         names: Their names, and the plain arguments that are bound to a step's function.
     """
 
-    def __init__(self, functions: Iterable[object]) -> None:
+    def __init__(self, functions: Iterable[object], *, has_verifiers: bool = True) -> None:
+        self._has_verifiers = has_verifiers
         layers = [layer for function in functions for layer in _layers(function)]
         self._homes = {_module_of(layer) for layer in layers}
         self._packages = frozenset(name.partition(".")[0] for name in self._homes)
@@ -278,7 +289,7 @@ class _Survey:
             (step.goal, step.version, step.criticality.value),
             (bool(step.needs_approval), step.approve_before, step.bound and step.bound.threshold),
             step.vote and (step.vote.stages, step.vote.margin, step.vote.max_samples),
-            step.verifier and as_verifier(step.verifier).identity,
+            as_verifier(step.verifier).identity if step.verifier and self._has_verifiers else None,
         )
 
     def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:
@@ -294,8 +305,6 @@ class _Survey:
             return None
         if isinstance(value, partial):
             return inner((value.func, value.args, value.keywords))
-        if isinstance(value, Prompt):
-            value = value.run
         if callable(value) and not isinstance(value, FieldKeys):
             self._note(value)
             is_own = is_application(_module_of(value), self._packages)
@@ -360,6 +369,9 @@ def _parameters_of(function: object) -> list[object]:
     """
     if isinstance(function, type):
         return []
+    if isinstance(function, Prompt):  # Stored versions of `llm(llm(...))` cover these values.
+        stages = function.models if function.escalates else ()
+        return [*_parameters_of(function.run), stages, "goal" in function.placeholders]
     values = [*(getattr(function, "__defaults__", None) or ())]
     values += (getattr(function, "__kwdefaults__", None) or {}).values()
     for cell in getattr(function, "__closure__", None) or ():

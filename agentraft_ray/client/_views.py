@@ -24,8 +24,10 @@ from agentraft_ray._protocol.records import (
     CallsEstimated,
     CallsForgotten,
     Certificate,
+    CheckRequested,
     ChildCharged,
     CommandTaken,
+    CommitBlamed,
     CostBooked,
     CostReported,
     DecisionApplied,
@@ -69,8 +71,9 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
+from agentraft_ray.events import verdict_of
 from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, status_result_of
-from agentraft_ray.taxonomy import CostView
+from agentraft_ray.taxonomy import CostView, score_of
 from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
@@ -202,6 +205,7 @@ class VerdictView:
     kind: str
     error_type: str
     confidence: float
+    score: float
     verifier: str
     prompt: str = ""
     calibration: str = ""
@@ -519,6 +523,7 @@ def verdict_view(certificate: Certificate) -> VerdictView:
         kind=certificate.kind,
         error_type=certificate.error_type,
         confidence=certificate.confidence,
+        score=score_of(verdict_of(certificate)),
         verifier=certificate.verifier,
         prompt=certificate.prompt,
         calibration=certificate.calibration,
@@ -723,6 +728,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
             kind="reject",
             error_type=history.error_type,
             confidence=1.0,
+            score=history.score,
             verifier=history.rejected_by,
             hint=history.hint or "",
             reasoning=history.message,
@@ -997,6 +1003,15 @@ def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
     }
 
 
+def _check_requested(_: Plan, record: CheckRequested) -> dict[str, Any]:
+    subject = "outputs of its child runs are" if record.replays else "output is"
+    return {"detail": f"the stored {subject} checked again"}
+
+
+def _commit_blamed(plan: Plan, record: CommitBlamed) -> dict[str, Any]:
+    return {"detail": f"the stored output of {plan.name(record.suspect)}: {record.reasoning}"}
+
+
 def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
     return {
         "detail": f"passed verification again; blamed by {_name(plan, record.accuser)}",
@@ -1076,6 +1091,8 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     CallsForgotten: ("forgotten", _forgotten),
     RolledBack: ("rolled_back", _rolled_back),
     SuspectCleared: ("cleared", _cleared),
+    CheckRequested: ("rechecked", _check_requested),
+    CommitBlamed: ("blamed", _commit_blamed),
     CommandTaken: ("command", _command),
     RunParked: ("parked", _parked),
     RunResumed: ("resumed", _nothing),

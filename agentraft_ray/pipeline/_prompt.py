@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import TypedFunction
 from agentraft_ray.pipeline._context import StepContext
 
-__all__ = ["Prompt", "PromptFunction", "prompt_in"]
+__all__ = ["Prompt", "PromptFunction", "PromptText", "prompt_in"]
 
 _Parts = str | Sequence[str | File]
 PromptFunction = Callable[[StepContext], _Parts | Awaitable[_Parts]]
@@ -30,8 +30,8 @@ class Prompt(TypedFunction):
 
     >>> from agentraft_ray import llm
     >>> prompt = llm("Is {order.id} in {text}?", output=bool, model="openai:MODEL")
-    >>> prompt.input_names(["id", "order", "text"])
-    ('order', 'text')
+    >>> prompt.placeholders
+    ('order.id', 'text')
     """
 
     template: str | None
@@ -56,20 +56,19 @@ class Prompt(TypedFunction):
         """Fill in the prompt from `ctx`, and return the model's typed reply."""
         return await self.run(ctx)
 
-    def input_names(self, available: Collection[str]) -> tuple[str, ...] | None:
-        """Return the inputs and earlier steps that the template reads, in order.
 
-        Args:
-            available: The names of the task's inputs and the earlier steps. They determine
-                whether ``{a.b}`` is an input with a dot in its name, or a field of ``a``.
+class PromptText(NamedTuple):
+    """The unfilled texts of a prompt, which tell a judge what was asked.
 
-        Returns:
-            The names among `available`, or None for a function, which may read any of them.
-        """
-        if self.template is None:
-            return None
-        names = (name if name in available else name.split(".")[0] for name in self.placeholders)
-        return tuple(dict.fromkeys(name for name in names if name in available))
+    Attributes:
+        template: The template, or "" if a function builds the prompt.
+        system: The system prompt, with the description of the output.
+        child: The name of the child's step that has the prompt, or "" for the step's own prompt.
+    """
+
+    template: str = ""
+    system: str = ""
+    child: str = ""
 
 
 def prompt_in(function: object) -> Prompt | None:

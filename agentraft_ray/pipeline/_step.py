@@ -20,7 +20,7 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import Child, VerifierLike
-from agentraft_ray.pipeline._prompt import Prompt, prompt_in
+from agentraft_ray.pipeline._prompt import Prompt, PromptText, prompt_in
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -98,7 +98,7 @@ class Vote:
             )
         object.__setattr__(self, "voters", tuple(map(tuple, stages)))
         object.__setattr__(self, "calibration", _loaded(self.calibration, "Vote"))
-        if self.key is not None and not _accepts(self.key, 2):
+        if self.key is not None and not accepts_arguments(self.key, 2):
             raise InvalidPipeline(
                 f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
             )
@@ -243,7 +243,7 @@ class Step:
                 f"step {self.name!r}: fn must be a function that takes the step context, got "
                 f"{type(self.fn).__name__}."
             )
-        if not _accepts(self.fn, 1):
+        if not accepts_arguments(self.fn, 1):
             raise InvalidPipeline(
                 f"step {self.name!r}: fn must be callable with one argument, the step context."
             )
@@ -306,6 +306,19 @@ class Step:
     def prompt(self) -> Prompt | None:
         """The step's function without its decorators if `llm` created it, or else None."""
         return prompt_in(self.fn)
+
+    @property
+    def prompt_texts(self) -> tuple[PromptText, ...]:
+        """The templates and system prompts of the step and of its declared children."""
+        texts = []
+        if prompt := self.prompt:
+            own = (prompt.template or "", prompt.instructions)
+            # A log cannot store lone surrogates.
+            texts.append(PromptText(*(text.encode(errors="replace").decode() for text in own)))
+        for child in self.children:
+            for inner in getattr(child, "block", [child]):
+                texts += [it._replace(child=it.child or inner.name) for it in inner.prompt_texts]
+        return tuple(dict.fromkeys(texts))
 
     @property
     def is_prompt(self) -> bool:
@@ -428,7 +441,7 @@ def function_name(fn: Any) -> str:
 _builtin_signature = lru_cache(maxsize=16)(inspect.signature)
 
 
-def _accepts(fn: Any, count: int) -> bool:
+def accepts_arguments(fn: Any, count: int) -> bool:
     """Return True if `fn` accepts `count` positional arguments, or its signature is unknown."""
     try:
         signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)

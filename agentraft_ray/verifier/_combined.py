@@ -6,14 +6,21 @@ from abc import abstractmethod
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from agentraft_ray._util.identity import digest
+from agentraft_ray._util.members import id_of
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.verifier.base import Verifier, settable
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
 
-__all__ = ["CombinedVerifier", "checks_of", "may_call_model", "member_id", "members_with"]
+__all__ = [
+    "CombinedVerifier",
+    "checks_of",
+    "leaves_of",
+    "may_call_model",
+    "member_id",
+    "members_with",
+]
 
 
 class CombinedVerifier(Verifier):
@@ -45,9 +52,18 @@ class CombinedVerifier(Verifier):
         return tuple(dict.fromkeys(engine for part in self._parts() for engine in part.engines()))
 
 
+def leaves_of(verifier: Verifier) -> Iterator[Verifier]:
+    """Yield the members of a verifier, at any depth, that have no members themselves."""
+    if isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts():
+            yield from leaves_of(part)
+    else:
+        yield verifier
+
+
 def member_id(verifier: Verifier) -> str:
     """Return the id of a verifier in `VerificationResult.skipped`."""
-    return digest(ascii(verifier.identity).encode()).hex()[:16]
+    return id_of(verifier.identity)
 
 
 def members_with(ids: Collection[str], verifier: Verifier) -> Iterator[Verifier]:

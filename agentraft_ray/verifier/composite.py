@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace
 from typing import Literal
 
+from agentraft_ray._util.members import member_ids
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import describe_findings, merged
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import (
     FREE,
     Cost,
@@ -21,6 +23,7 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._checks import FunctionCheck
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.base import (
     PendingVerdict,
@@ -37,7 +40,7 @@ from agentraft_ray.verifier.base import (
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all"]
+__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "as_verifier", "ask_all", "without"]
 
 # A panel combines several verifiers into one verdict with as few calls as possible.
 #
@@ -47,6 +50,26 @@ __all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all"]
 
 Rule = Literal["veto", "k_of_n", "ahead_by"]
 _MAX_NAMES = 3
+
+
+def as_verifier(given: object, subject: str = "verifier") -> Verifier:
+    """Return a verifier, a function or a list of them as one verifier, or raise InvalidConfig."""
+    if isinstance(given, Verifier):
+        return given
+    if isinstance(given, list | tuple) and given:
+        members = [as_verifier(member, subject) for member in given]
+        return AllOf(*members) if len(members) > 1 else members[0]
+    if isinstance(given, type):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier instance or a function, got the class {given.__name__}."
+            + (f" Use {given.__name__}()." if issubclass(given, Verifier) else "")
+        )
+    if not callable(given):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier, a function or a non-empty list of them, got "
+            f"{type(given).__name__}."
+        )
+    return FunctionCheck(given)
 
 
 async def ask_all(
@@ -110,7 +133,7 @@ class QuorumVerifier(CombinedVerifier):
     holds the known part.
 
     Args:
-        verifiers: The members.
+        verifiers: The members: verifiers, functions or lists of them.
         k: The number of passes, or the lead, that the rule requires.
         rule: The voting rule.
         name: The panel's name in verdicts.
@@ -121,13 +144,15 @@ class QuorumVerifier(CombinedVerifier):
 
     def __init__(
         self,
-        verifiers: Sequence[Verifier],
+        verifiers: Sequence[VerifierLike],
         *,
         k: int | None = None,
         rule: Rule = "veto",
         name: str = "quorum",
     ) -> None:
-        self._members = tuple(verifiers)
+        if not isinstance(verifiers, Iterable):
+            raise InvalidConfig(f"verifiers must be a list, got {type(verifiers).__name__}.")
+        self._members = tuple(as_verifier(it, f"Each member of {name}") for it in verifiers)
         self._rule = rule
         self._name = name
         count = len(self._members)
@@ -243,7 +268,7 @@ class QuorumVerifier(CombinedVerifier):
             verdict = merged(votes, VerdictKind.PASS)
             summary = f"{passes} of {len(self._members)} verifiers passed the output"
             reasoning = f"{summary} ({verdict.reasoning})" if verdict.reasoning else summary
-            verdict = self._named(replace(verdict, reasoning=reasoning, score=None), passes)
+            verdict = self._named(replace(verdict, reasoning=reasoning), passes)
         elif self._rejected(passes, rejections):
             verdict = self._named(merged(votes, VerdictKind.REJECT), rejections)
             # The rejection is a fact if the factual rejections alone would decide the vote.
@@ -276,6 +301,8 @@ class QuorumVerifier(CombinedVerifier):
             evidence=whole.evidence,
             findings=whole.findings,
             skipped=whole.skipped,
+            is_retryable=whole.is_retryable,
+            score=whole.score,
         )
 
     def _passed(self, passes: int, rejections: int) -> bool:
@@ -315,8 +342,24 @@ class AllOf(QuorumVerifier):
     'all-of'
     """
 
-    def __init__(self, *verifiers: Verifier, name: str = "all-of") -> None:
-        super().__init__(verifiers, rule="veto", name=name)
+    def __init__(self, *verifiers: VerifierLike, name: str = "all-of") -> None:
+        members = [
+            it
+            for given in verifiers
+            for it in (given if isinstance(given, list | tuple) else [given])
+        ]
+        super().__init__(members, rule="veto", name=name)
+
+
+def without(verifier: Verifier, ids: Set[str]) -> Verifier | None:
+    """Return a verifier without the `member_ids` in `ids`, or None if no member remains."""
+    own = member_ids(verifier.identity)
+    if own <= ids:
+        return None
+    if own.isdisjoint(ids) or not isinstance(verifier, QuorumVerifier):
+        return verifier
+    rest = (without(part, ids) for part in verifier._parts())
+    return AllOf(*(part for part in rest if part is not None), name=verifier.name)
 
 
 def _tally(votes: list[VerificationResult]) -> tuple[int, int, int]:

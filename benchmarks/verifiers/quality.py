@@ -13,9 +13,9 @@ from typing import NamedTuple
 import msgspec
 
 from agentraft_ray import Step, Task, VerificationResult, Verifier, VerifyInput
+from agentraft_ray.evaluation._measurement.report import auroc
 from agentraft_ray.verifier import Proportion
 from agentraft_ray.verifier.base import ask
-from agentraft_ray.verifier.calibration._measurement import auroc
 from benchmarks.harness.terminal import table
 from benchmarks.verifiers.outputs import rank_of
 

@@ -46,6 +46,7 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BudgetExhausted,
     MaxRetriesExceeded,
+    OutputUndecided,
     RunExpired,
     RunNotFound,
 )
@@ -137,6 +138,9 @@ class ChildCall(StepCall):
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome of a failed child, with a message that names it."""
         outcome, name = super().failed(error), self._child.info.name
+        if outcome.error and isinstance(error, OutputUndecided) and "is_exhausted" in error.fields:
+            fields = {**outcome.error.fields, "is_exhausted": True}
+            return outcome._replace(error=replace(outcome.error, fields=fields))
         if outcome.error is None or not isinstance(error, MaxRetriesExceeded):
             return outcome
         run_id = self.spec.name
@@ -151,7 +155,7 @@ class ChildCall(StepCall):
         if record.kind != "run" or record.id not in self._history.known:
             return False
         revision = self._revision(record)
-        if revision.blame or revision.outdated or revision.undone:
+        if revision.blame or revision.outdated or revision.undone or revision.is_check:
             return True
         is_reopened = _is_exhausted(record) and not self._is_final(record)
         return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)
@@ -359,7 +363,8 @@ class ChildCall(StepCall):
                 run_id = run_id if self._replaces else earlier.name
             elif earlier.has_acted or (earlier.details and earlier.details.accepted == BY_HUMAN):
                 # Without the log, a new run would lose those effects or decisions.
-                if not (revision.changed or revision.blame or revision.rerun >= Rerun.ALL):
+                is_required = revision.changed or revision.blame or revision.is_check
+                if not (is_required or revision.rerun >= Rerun.ALL):
                     return False
                 await execution.abort_with(error)
         except AgentRaftError as error:
@@ -411,7 +416,12 @@ class ChildCall(StepCall):
             await self._adopt_answers(result)
             await execution.request(ReportCost())
             waits = tuple(
-                replace(wait, step="", children=((run_id, wait.step), *wait.children))
+                replace(
+                    wait,
+                    step="",
+                    children=((run_id, wait.step), *wait.children),
+                    score=result.totals.score or 0.0,
+                )
                 for wait in result.waits
             )
             await execution.wait_outside(
@@ -473,6 +483,7 @@ class ChildCall(StepCall):
             self.details,
             actions=actions,
             accepted=accepted,
+            score=result.totals.score,
             extra=replace(result.totals.extra, seconds=0.0),
         )
         has_acted = bool(result.effects) or result.totals.has_used_keys
@@ -489,4 +500,7 @@ class ChildCall(StepCall):
 
 
 def _is_exhausted(child: CallRecorded) -> bool:
-    return child.error is not None and child.error.fields.get("kind") == MaxRetriesExceeded.__name__
+    return child.error is not None and (
+        child.error.fields.get("kind") == MaxRetriesExceeded.__name__
+        or "is_exhausted" in child.error.fields
+    )

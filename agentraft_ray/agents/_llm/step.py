@@ -24,6 +24,7 @@ from agentraft_ray._providers import (
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import brief
@@ -38,11 +39,9 @@ from agentraft_ray.agents._llm.template import (
     check_attached,
     check_names,
     check_template,
-    names_in,
     render,
 )
 from agentraft_ray.agents._prompts import with_decoded_media
-from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -52,6 +51,7 @@ from agentraft_ray.errors import (
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.pipeline._placeholders import names_in
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import FaultKind
 
@@ -130,7 +130,7 @@ def llm(
     instructions = _paragraphs(system, form.instructions)
 
     def config_of(model: str | None) -> ProviderConfig:
-        provider, name = split_voter(str(model))
+        provider, name = split_model(str(model))
         if not provider:
             raise InvalidConfig(
                 f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "

@@ -33,9 +33,7 @@ from agentraft_ray.evaluation._audit.certification import (
 from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, is_outdated
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
-    ShadowResult,
     breakdown_of,
-    measure_shadow,
 )
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
@@ -43,15 +41,20 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.report import BoundReport
 from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, add_batch, models_of
+from agentraft_ray.evaluation._measurement.measure import measure_verifier
+from agentraft_ray.evaluation._measurement.report import VerifierReport
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Audit"]
 
 _NO_FRESH_ROWS = (
     "The sample must have labelled rows that trained no verifier and were not labelled before the "
-    "pipeline changed, got none. Label more rows, or run new rows."
+    "pipeline changed, got none. Rows that were only checked again do not count. Label more rows, "
+    "or run new rows."
 )
 
 
@@ -321,11 +324,12 @@ class Audit:
             }
             await self._store.change(known, store, [*chunk])
 
-    async def estimate(self, *, shadow: Verifier | None = None) -> AuditEstimate:
+    async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
 
         Args:
-            shadow: A verifier to run on the labelled results that may certify a bound.
+            shadow: A verifier to run on the labelled results that may certify a bound. A trained
+                classifier also runs on the rows that have trained it.
 
         Raises:
             VerifierUnavailable: The shadow verifier has failed.
@@ -347,21 +351,28 @@ class Audit:
             uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
             is_outdated=is_outdated(sample, await self._table.head()),
-            shadow=None if shadow is None else await self._shadow(shadow, sample, results),
+            shadow=None
+            if shadow is None
+            else await self._shadow(as_verifier(shadow, "shadow"), sample, results),
         )
 
     async def _shadow(
         self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
-    ) -> ShadowResult:
-        cases, trained = [], await TrainedRows.read(self._client.logs, verifier)
+    ) -> VerifierReport:
+        # A classifier scores every row with weights that have not seen it.
+        models = models_of(verifier)
+        may_be_seen = bool(models) and all(model.is_classifier for model in models)
+        cases, trained = [], await TrainedRows.read(self._client.logs, models)
         for row in rows:
-            if row.position not in sample.ledger.spent:
+            if may_be_seen or row.position not in sample.ledger.spent:
                 [entry] = await self._table.entries([row.position])
                 cases += await self._reader.cases(row, entry, self._grader, sample, only_shown=True)
-        cases = [case for case in cases if not await trained.includes(case.request.task)]
+        if not may_be_seen:
+            cases = [case for case in cases if not await trained.includes(case.request.task)]
         if not cases:
             raise InvalidConfig(_NO_FRESH_ROWS)
-        return await measure_shadow(verifier, cases)
+        class_fields = Shape.decode(rows[0].shape).class_fields()
+        return await measure_verifier(verifier, cases, class_fields=class_fields)
 
     async def cases(self) -> list[LabelledCase]:
         """Return the models' own outputs for all rows with a label or known answer, for training.
@@ -375,10 +386,7 @@ class Audit:
             rows = await self._store.rows([entry.position for entry in entries])
             for entry in entries:
                 row = rows.get(entry.position)
-                if row is None or not (row.judgment or row.value):
-                    is_known = entry.has_run and (entry.answer or (row and row.answer))
-                    row = await self._reader.drawn(entry, Sample(), row) if is_known else None
-                cases += await self._reader.cases(row, entry, self._grader, sample) if row else []
+                cases += await self._reader.labelled_cases(entry, row, self._grader, sample)
         return cases
 
     async def mark_trained(self, cases: Iterable[LabelledCase]) -> None:
@@ -396,11 +404,14 @@ class Audit:
         if positions := await self._positions(case.request.task.id for case in cases):
             await self._store.change(await self._store.sample(), store)
             spent = (await self._store.sample()).ledger.spent
-            await TrainedRows(self._client.logs).add_batch(self._table, spent)
+            await add_batch(self._client.logs, self._table, spent)
 
     async def _certifying(self) -> tuple[Sample, list[AuditRow]]:
         sample, rows = await self._read()
         fresh = [row for row in rows if row.position not in sample.ledger.spent]
+        if any(row.is_rechecked for row in rows):
+            # The outcome of a row decides whether it is checked, so the rest is no fair sample.
+            fresh = [row for row in fresh if not row.is_older]
         rows = _counted([row for row in fresh if row.results != []])
         if any(row.results is None or (row.grades and not row.grades.is_final) for row in rows):
             raise InvalidConfig(

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from agentraft_ray._engine.forking import step_identity
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import StepVersion
@@ -34,9 +35,9 @@ from agentraft_ray.evaluation._audit.policies import (
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, models_of
 from agentraft_ray.pipeline import Step
-from agentraft_ray.pipeline._error_bound import fleet_versions
+from agentraft_ray.verifier._fleet import uses_fleet
 
 __all__ = ["Replayer"]
 
@@ -99,6 +100,12 @@ class Replayer:
         A row that stopped at an earlier step has no draws, and counts as held under every policy.
         """
         logs = await self._generations(entry, row.run_id)
+        covered = map(self._compiled.plan.name, (*self._ancestors, self._position))
+        row.is_rechecked = not logs[-1].state.rechecked.isdisjoint(covered)
+        row.is_older = logs[0].first_version != self._compiled.version
+        if row.is_rechecked:
+            row.results = []
+            return
         log, latest = await self._first_pass(entry, logs), logs[-1]
         assert log.index is not None
         await check_children(
@@ -124,6 +131,13 @@ class Replayer:
                 row.add(data)
         elif is_same_code and latest.last_version == self._compiled.version:
             row.draws = [_verified(row, next(filter(None, passes), log.replies))]
+            if not row.draws[0].has_score and uses_fleet(
+                self._compiled.verifier_of(self._position)
+            ):
+                raise InvalidConfig(
+                    f"Row {entry.id!r} must have run with this release, which stores the version "
+                    "of a deployed verifier. Run a new batch."
+                )
         else:
             raise InvalidConfig(
                 f"Row {entry.id!r} must have run with this version of the pipeline, and only once "
@@ -159,8 +173,9 @@ class Replayer:
         return True
 
     async def _is_trained(self, log: StepLog) -> bool:
-        verifier = self._compiled.verifier_of(self._position)
-        self._trained = self._trained or await TrainedRows.read(self._client.logs, verifier)
+        if self._trained is None:
+            verifiers = map(self._compiled.verifier_of, (*self._ancestors, self._position))
+            self._trained = await TrainedRows.read(self._client.logs, models_of(*verifiers))
         return await self._trained.includes(task_copy(log.state.task))
 
     def _has_same_code(self, entry: Entry, logs: Sequence[StepLog]) -> bool:
@@ -221,8 +236,7 @@ class Replayer:
             return
         if self._recorder is None:
             [draw] = row.draws
-            shipped = (draw.output if policy.passes(draw) else None for policy in policies)
-            row.results = [Replayed(output, is_known=True, calls=1, usd=0) for output in shipped]
+            row.results = [_result_without_vote(policy, draw) for policy in policies]
             return
         margin, log = self._recorder.vote.margin, None
         merges, verdicts = dict[Round, Merge](), dict[bytes, Draw]()
@@ -264,8 +278,19 @@ def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
         return Draw(row.add(last.data), score=0.0)  # It might have passed any threshold.
     if last is None or last.data is None or last.verdict is None or not last.verdict.passed:
         return Draw()
-    row.fleet = fleet_versions(last.verdict.verifier)
-    return Draw(row.add(last.data), score=1 - last.verdict.confidence)
+    row.fleet = last.verdict.fleet
+    score = last.verdict.score
+    return Draw(row.add(last.data), score=score or 0.0, has_score=score is not None)
+
+
+def _result_without_vote(policy: Policy, draw: Draw) -> Replayed:
+    if policy.threshold is not None and not draw.has_score:
+        warn_once(
+            "An earlier release has verified rows of this batch without storing their scores. To "
+            "certify a threshold, run a new batch."
+        )
+        return Replayed(None, is_known=False, calls=1, usd=0)
+    return Replayed(draw.output if policy.passes(draw) else None, is_known=True, calls=1, usd=0)
 
 
 def _check_code(step: Step, version: StepVersion) -> None:

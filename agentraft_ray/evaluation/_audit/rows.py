@@ -98,7 +98,12 @@ class AuditReader:
                 for it in replies
                 if it.is_replaced or (it.verdict and it.verdict.passed and it.verdict.is_held)
             )
-            output = row.uncorrected[1] if row.uncorrected[0] == run_id else next(held, output)
+            corrected_run, original = row.uncorrected
+            # A run that only checks the stored outputs has copied the correction.
+            is_copied = any(
+                it.data == original and it.verdict and it.verdict.passed for it in replies
+            )
+            output = original if corrected_run == run_id or is_copied else next(held, output)
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)
@@ -152,6 +157,16 @@ class AuditReader:
             encoded=data,
             shape=row.shape,
         )
+
+    async def labelled_cases(
+        self, entry: Entry, row: AuditRow | None, grader: RowGrader, sample: Sample
+    ) -> list[LabelledCase]:
+        """Return the `cases` of a row that has a label or a known answer, or else none."""
+        if row is None or not (row.judgment or row.value):
+            if not (entry.has_run and (entry.answer or (row and row.answer))):
+                return []
+            row = await self.drawn(entry, Sample(), row)
+        return await self.cases(row, entry, grader, sample)
 
     async def cases(
         self,
@@ -234,5 +249,6 @@ def _inherit(row: AuditRow, old: AuditRow) -> None:
         row.value = old.value if len({*map(canonical_bytes, values)}) == 1 else None
     if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
         row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
+        row.is_older = old.is_older
         for data in old.outputs.values():
             row.add(data)

@@ -1,88 +1,57 @@
-"""Runs a verifier on labelled cases, and measures how well its scores separate them."""
+"""Runs a verifier on labelled cases."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray.pipeline._step import accepts_arguments
+from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase
+from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["MAX_SCORE", "auroc", "score_of", "verifier_at", "verify_cases"]
+__all__ = ["verifier_at", "verify_cases"]
 
-MAX_SCORE = 1.0
 _DEADLINE_S = 120.0
-
-
-def score_of(verdict: VerificationResult) -> float:
-    """Convert a verdict to a score from 0 to 1. Higher means more likely to be wrong.
-
-    The score is `MAX_SCORE` for an objective rejection (`is_fact`), a verifier fault, or an
-    abstention that has no confidence.
-    """
-    if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
-        return MAX_SCORE
-    if verdict.score is not None:
-        return verdict.score
-    if verdict.kind is VerdictKind.ABSTAIN:
-        return verdict.confidence or MAX_SCORE
-    return 1.0 - verdict.confidence if verdict.passed else verdict.confidence
-
-
-def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
-    """Return the probability that a wrong output scores higher than a correct one.
-
-    Ties count half. The result is NaN if either collection is empty.
-    """
-    ordered = sorted(right)
-    pairs = len(ordered) * len(wrong)
-    return (
-        sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong)
-        / (2 * pairs)
-        if pairs
-        else math.nan
-    )
 
 
 async def verify_cases(
     verifier: Verifier,
     cases: Sequence[LabelledCase],
-    max_concurrency: int = 8,
+    max_concurrency: int = 16,
 ) -> list[VerificationResult]:
     """Verify each case, and return the verdicts in order."""
     pending, verdicts = enumerate(cases), dict[int, VerificationResult]()
+
+    bar = ProgressLine()
 
     async def work() -> None:
         for position, case in pending:
             verdicts[position] = await ask_when_ready(
                 verifier, replace(case.request, deadline_s=_DEADLINE_S)
             )
+            bar.update(f"Verifying: {len(verdicts):,} of {len(cases):,}", len(verdicts), len(cases))
 
-    async with asyncio.TaskGroup() as workers:
-        for _ in range(max_concurrency):
-            workers.create_task(work())
+    try:
+        async with asyncio.TaskGroup() as workers:
+            for _ in range(max_concurrency):
+                workers.create_task(work())
+    finally:
+        bar.erase()
     return [verdicts[position] for position in range(len(cases))]
 
 
 def verifier_at(path: str) -> Verifier:
-    """Import a verifier, or import a factory function and call it.
+    """Import a verifier, a check or a list of them. A function without arguments is a factory.
 
     Raises:
-        InvalidConfig: The path cannot be imported, or does not yield a `Verifier`.
+        InvalidConfig: The path cannot be imported, or does not yield a verifier.
     """
     found = import_object(path)
-    if not isinstance(found, Verifier) and callable(found):
-        found = found()
-    if not isinstance(found, Verifier):
-        raise InvalidConfig(
-            f"The verifier {path} must be a Verifier or a function that returns one, got "
-            f"{type(found).__name__}."
-        )
-    return found
+    is_factory = not isinstance(found, Verifier) and accepts_arguments(found, 0)
+    return as_verifier(found() if is_factory else found, f"The verifier {path}")

@@ -39,9 +39,8 @@ from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
-from agentraft_ray._providers.registry import default_model_problem
+from agentraft_ray._providers.registry import default_model_problem, judge_model, server_address
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
@@ -78,6 +77,7 @@ from agentraft_ray.verifier._prompt import (
     system_prompt,
     user_prompt,
 )
+from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier.base import (
     Spending,
@@ -122,8 +122,8 @@ class LLMVerifier(ThresholdVerifier):
     Args:
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
             `detect` finds in the environment.
-        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`, which is
-            never requested from another server.
+        model: The model's name, or ``provider:name`` as in `llm`. Defaults to the provider's entry
+            in `DEFAULT_MODELS`, which is never requested from another server.
         api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
             another server that `base_url` names.
         region: The AWS region, for Bedrock.
@@ -137,6 +137,7 @@ class LLMVerifier(ThresholdVerifier):
         limits: Concurrency, timeouts and breaker settings.
         rubric: Your own criteria, such as a policy, which are added to the system prompt and to the
             verifier's identity. The rubric is trusted, so do not build it from a run's input.
+            Use placeholders as in `llm` instead, whose values are shown as untrusted data.
         prices: Your own prices, by model. Other prices come from genai-prices (extra ``prices``),
             or are unknown.
         context_chars: The limit on the characters shown from the task's goal and inputs, the step's
@@ -174,6 +175,8 @@ class LLMVerifier(ThresholdVerifier):
         max_windows: int = 64,
         blame: bool = False,
     ) -> None:
+        if complete_fn is None:
+            provider, model = judge_model(provider, model)
         if provider is None:
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
             provider, model, region = found.provider, model or found.model, region or found.region
@@ -206,14 +209,10 @@ class LLMVerifier(ThresholdVerifier):
                 "window_overlap_chars must be at least 0 and less than half of window_chars "
                 f"({window_chars}), got {window_overlap_chars}."
             )
-        if not isinstance(rubric, str):
-            raise InvalidConfig(
-                f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria "
-                "with newlines."
-            )
-        self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
+        self._rubric = Rubric(rubric)
         self._may_blame = blame
-        self._system = system_prompt(rubric)
+        self._server = f", served at {server_address(base_url)}" if base_url else ""
+        self._system = system_prompt(self._rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
         self._has_default_model = not model and complete_fn is None
@@ -285,8 +284,8 @@ class LLMVerifier(ThresholdVerifier):
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
-            f"window={self._window}, context={self._context_chars}{self._rubric}"
-            f"{', blame' if self._may_blame else ''})"
+            f"window={self._window}, context={self._context_chars}{self._rubric.identity}"
+            f"{', blame' if self._may_blame else ''}{self._server})"
         )
 
     @property
@@ -369,7 +368,7 @@ class LLMVerifier(ThresholdVerifier):
         reasons: list[str] = []
         for number, part in enumerate(parts, 1):
             context = await self._build(
-                request, partial(sources.context, part, self._context_chars)
+                request, partial(sources.context, part, self._context_chars, self._rubric)
             )
             if context.left_out:
                 limit = f"context_chars={self._context_chars}"
@@ -554,6 +553,8 @@ class LLMVerifier(ThresholdVerifier):
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
             facts.setdefault("score", 1.0 - judgement.confidence)
+            # The model has found no error, so this rejection is never a confident one.
+            facts["confidence"] = min(judgement.confidence, 1.0 - judgement.confidence)
             reasoning = (
                 f"the model passed the output with a confidence of {judgement.confidence}, under "
                 f"the threshold of {self._threshold}. {judgement.reasoning}"

@@ -112,6 +112,8 @@ def moody(request: Any) -> VerificationResult:
         *(VerificationResult.ok(confidence=level) for level in (1, 0.8, 0.6)),
         VerificationResult.fail(ErrorType.CONTRADICTION, hint=f"Not {request.output}."),
         VerificationResult.abstain("Unsure."),
+        VerificationResult.ok(score=0.3, is_retryable=False),
+        VerificationResult.fail(ErrorType.CONTRADICTION, score=0.9, is_retryable=False),
     ]
     verdict = random.Random(f"{request.task.id}{request.output}").choice(verdicts)
     return replace(verdict, cost=Cost(usd=0.5))
@@ -450,9 +452,7 @@ async def test_stored_sample_keeps_its_calls_and_cost() -> None:
 async def test_threshold_covers_one_version_of_a_deployed_verifier() -> None:
     class Deployed(Verifier):
         async def verify(self, request: Any) -> VerificationResult:
-            return VerificationResult.ok(
-                verifier=f"fleet:judge:v{request.task.inputs['n'] // 10}:x"
-            )
+            return VerificationResult.ok(fleet=(f"fleet:judge:v{request.task.inputs['n'] // 10}",))
 
     step = Step("count", count, verifier=Deployed())
     async with audited([2, 4, 6], step) as (coordinator, audit):
@@ -627,3 +627,18 @@ async def test_step_of_a_notebook_requires_a_version() -> None:
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):
         assert ("may not hold" in caplog.text) is bool(hard)
+
+
+@pytest.mark.parametrize("vote", [None, Vote([["small"]])])
+async def test_both_kinds_of_bounds_use_the_highest_score(vote: Vote | None) -> None:
+    def risk(n: int) -> VerificationResult:
+        return VerificationResult.ok(score=n / 10)
+
+    step = Step("say", lambda ctx: "a", vote=vote, verifier=[lambda output: True, risk])
+    bound = bound_for(step, vote.stages if vote else (), 0.2)
+    async with coordinator_for(under(step, bound)) as certified:
+        results = [await certified.run(Task("Say", {"n": n})) for n in (2, 3)]
+    assert [(it.status, it.steps[0].verification.score) for it in results] == [
+        ("succeeded", 0.2),
+        ("waiting", 0.3),
+    ]

@@ -14,7 +14,6 @@ from agentraft_ray import Step, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.verifier import VLLMVerifier
-from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
 
 pytestmark = pytest.mark.training
@@ -59,7 +58,15 @@ def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFi
     Path(outputs := f"{tmp_path}/outputs.jsonl").write_text("\n".join(map(json.dumps, rows)))
     assert (
         verifier_command(
-            ["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]
+            [
+                "train",
+                outputs,
+                "--method=head",
+                "--model",
+                str(tmp_path),
+                "--out",
+                str(tmp_path / "model"),
+            ]
         )
         == 2
     )
@@ -87,7 +94,7 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     assert list(out.parent.iterdir()) == [out] * (code == 0)
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
-        assert len(training_documents(out)) == 91
+        assert len(VLLMVerifier(out).training_rows()) == 91
         with pytest.raises(InvalidConfig, match="trained no verifier"):
             asyncio.run(measure_in_another_store(out))
 

@@ -1,0 +1,47 @@
+"""Invented tickets of three classes, of which a model gets every fifth wrong."""
+
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+from typing import Any, Literal
+
+Team = Literal["billing", "delivery", "login"]
+
+WORDS = {
+    "billing": "invoice refund charge payment card receipt".split(),
+    "delivery": "parcel courier shipment tracking package truck".split(),
+    "login": "password username account locked reset signin".split(),
+}
+TEAMS = list(WORDS)
+
+
+def truth(number: int) -> str:
+    return TEAMS[number % 3]
+
+
+def guess(number: int) -> str:
+    return truth(number + 1) if number % 5 == 0 else truth(number)
+
+
+def text(number: int) -> str:
+    words = random.Random(number).sample(WORDS[truth(number)], 4)
+    return f"{' '.join(words)} {number}"
+
+
+def number_in(ticket: str) -> int:
+    return int(ticket.rsplit(maxsplit=1)[-1])
+
+
+def tickets(count: int, labelled: int = 0) -> list[dict[str, Any]]:
+    """Return lines of a training file. The first `labelled` lines have answers."""
+    lines = [{"inputs": {"text": text(at)}, "output": guess(at)} for at in range(count)]
+    for at in range(labelled):
+        lines[at]["answer"] = truth(at)
+    return lines
+
+
+def write_lines(path: Path, lines: list[dict[str, Any]]) -> Path:
+    path.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    return path
