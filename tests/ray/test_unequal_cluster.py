@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -154,6 +156,31 @@ def test_guards_calls_children_and_programs_share_one_server(
     assert asyncio.run(verifier.verify(request("pear", deadline_s=250))).passed
     assert events(tmp_path / "apple") == ["started"]
     cluster.fleet.remove("shared")
+
+
+def test_audit_command_uses_the_fleet(
+    cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    address = rejecting("apple").engines()[0].model
+    rows = [{"id": fruit, "goal": fruit} for fruit in ("apple", "pear")]
+    coordinator = wrap("tests.verifier.vllm.steps:ECHO", cluster=cluster)
+    coordinator.batch(rows, name="fruit", id_column="id").run()
+    (tmp_path / "known.csv").write_text("id,truth\napple,one plum\npear,one pear\n")
+    (tmp_path / "judging.py").write_text(
+        f"from agentraft_ray.verifier import VLLMVerifier\nverifier = VLLMVerifier({address!r})"
+    )
+    command = (
+        "-m agentraft_ray batch audit fruit --answers known.csv truth --shadow judging:verifier"
+    )
+    ended = subprocess.run(
+        [sys.executable, *command.split()],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "would stop 1/1" in ended.stdout, ended.stderr
+    assert "and 0/1" in ended.stdout
 
 
 def test_new_version_takes_the_only_gpu_and_returns_it_if_it_is_broken(
