@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from agentraft_ray._engine.forking import step_identity
@@ -37,7 +37,10 @@ from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
 from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, models_of
 from agentraft_ray.pipeline import Step
+from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.verifier._fleet import uses_fleet
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Replayer"]
 
@@ -174,7 +177,9 @@ class Replayer:
 
     async def _is_trained(self, log: StepLog) -> bool:
         if self._trained is None:
-            verifiers = map(self._compiled.verifier_of, (*self._ancestors, self._position))
+            block = self._compiled.pipeline.block
+            covered = [block[at] for at in (*self._ancestors, self._position)]
+            verifiers = [self._compiled.verifier, *_own_verifiers(covered)]
             self._trained = await TrainedRows.read(self._client.logs, models_of(*verifiers))
         return await self._trained.includes(task_copy(log.state.task))
 
@@ -308,3 +313,12 @@ def _check_code(step: Step, version: StepVersion) -> None:
         "Step(version=) and run the batch again before you label.",
         step.name,
     )
+
+
+def _own_verifiers(steps: Iterable[Step]) -> Iterator[Verifier]:
+    """Yield the verifiers of these steps and of their declared children."""
+    for step in steps:
+        if step.verifier is not None:
+            yield as_verifier(step.verifier)
+        for child in step.children:
+            yield from _own_verifiers(child_pipeline(child).block)
