@@ -49,7 +49,7 @@ async def fork_child(
         elif origin.plan.fingerprint == plan.fingerprint and not origin.started_children:
             return False
         else:  # The changed steps have no output that can be checked.
-            at, changed = 0, set(range(plan.size))
+            at, changed = plan.roots[0], set(range(plan.size))
         task = replace(task, hint=origin.task.hint, note=origin.task.note)
     elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:

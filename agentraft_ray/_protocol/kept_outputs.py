@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from graphlib import TopologicalSorter
 
 from msgspec.structs import replace
 
@@ -33,7 +34,7 @@ class KeptOutputs:
 
     def first_missing(self, plan: Plan) -> str:
         """Return the first step that must run, or the last step if all outputs are kept."""
-        names = map(plan.name, range(plan.size))
+        names = map(plan.name, _parents_first(plan))
         return next((it for it in names if it not in self.steps), plan.name(plan.size - 1))
 
     def requests(
@@ -41,7 +42,7 @@ class KeptOutputs:
     ) -> list[Record]:
         """Return the records that follow the copied log of `origin` in a fork with this plan."""
         found: list[Record] = []
-        for step in range(plan.size):
+        for step in _parents_first(plan):
             name = plan.name(step)
             old = origin.plan.index_of(name)
             if old is None or name not in self.steps:
@@ -76,7 +77,7 @@ def kept_outputs(
     kept, checked, replayed = set[str](), set[str](), set[str]()
     with_children = {child.step for child in origin.started_children.values()}
     excluded = {*edited, *_redefined(old, plan), *_found_wrong(origin, plan)}
-    for step in range(plan.size):
+    for step in _parents_first(plan):
         name, spec = plan.name(step), plan.step(step)
         index, inputs = old.index_of(name), [*map(plan.name, plan.parents(step))]
         if index is None or name in excluded or spec.name in excluded:
@@ -102,6 +103,14 @@ def kept_outputs(
     if not checked:
         return None
     return KeptOutputs(frozenset(kept), frozenset(checked), frozenset(replayed), on_reject)
+
+
+def _parents_first(plan: Plan) -> Sequence[int]:
+    """Return all steps in an order in which they can run. They may be declared in any order."""
+    steps = range(plan.size)
+    if plan.is_chain:
+        return steps
+    return [*TopologicalSorter({step: plan.parents(step) for step in steps}).static_order()]
 
 
 def _redefined(old: Plan, new: Plan) -> set[str]:

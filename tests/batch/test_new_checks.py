@@ -180,6 +180,13 @@ async def test_new_verifier_of_the_pipeline_checks_each_step(office: Office) -> 
     assert office.calls == {"all": 4}
 
 
+async def test_steps_may_precede_their_parents(office: Office) -> None:
+    book, pay = Step("book", office.book, after=["read"]), Step("pay", office.pay, after=["book"])
+    await office.run([book, *office.steps(None, "", after=[]), pay])
+    await office.check([book, *office.steps(office.counted("new"), "", after=[]), pay])
+    assert (await office.results(), office.calls) == (["paid 10", "paid 200"], {"new": 2})
+
+
 async def test_check_receives_the_stored_trace(office: Office) -> None:
     read, pay = office.steps(last="pay")
     await office.run([read, pay])

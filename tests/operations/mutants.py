@@ -342,7 +342,7 @@ BUGS |= {
         "label",
         (_generations.Generations, "_changed_steps", returns_later(frozenset())),
         UNPAID,
-        call("edit_code", "verifier", "retry"),
+        call("edit_code", "prompt", "retry"),
     ),
     "rejected_plan_applied": in_batch(
         "plan",
