@@ -160,6 +160,11 @@ _PERFORMANCE = Suite(
             "Does a batch find the right concurrency by itself?",
             ("cluster", "openai"),
         ),
+        "slots": Entry(
+            "performance.slots.command:main",
+            "Does a default batch keep a self-hosted model busy?",
+            ("cluster", "openai", "ray-serve", "vllm-client"),
+        ),
         "waiting": Entry(
             "performance.waiting.command:main",
             "How much memory does a run hold while it waits for a human?",

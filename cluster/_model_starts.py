@@ -21,7 +21,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings
-from agentraft_ray.verifier.vllm._server import probe_inputs
+from agentraft_ray.verifier.vllm._server import probe
 
 __all__ = ["ModelStart", "check_fit"]
 
@@ -165,7 +165,7 @@ class ModelStart:
     async def _probe(self) -> bool:
         """Send a request to each model, which also loads adapters. Return False in an outage."""
         member = FleetMember(Applications(self._applications.settings, is_direct=False))
-        probes = asyncio.gather(*(member.score(one, probe_inputs(one)) for one in self._engines))
+        probes = asyncio.gather(*(probe(member, one) for one in self._engines))
         deadline_s = time.monotonic() + self._timeout_s
         try:
             while not probes.done() and time.monotonic() < deadline_s:

@@ -5,6 +5,9 @@ directory control it: with
 ``crash`` it exits during startup, with ``loading`` it does not finish starting, and with ``hold``
 it delays its responses. Like vLLM, it has a child process.
 
+A chat request gets the text of the file ``reply``, and is added to the file ``requests``. With
+``no-lora``, the model does not support adapters. Replies of one token are never held.
+
 A model that is downloaded names another directory for these purposes, as "control" in config.json.
 """
 
@@ -71,6 +74,9 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, {})
         elif body["model"] not in NAMES:
             self.respond(404, {"error": {"message": "The model does not exist."}})
+        elif self.path == "/v1/chat/completions":
+            if body.get("max_tokens") == 1 or self.is_released():
+                self.respond(200, chat(body))
         elif self.is_released():
             rows = [
                 classify(index, NAMES[body["model"]] in text)
@@ -103,6 +109,20 @@ def classify(index: int, is_wrong: bool) -> dict[str, object]:
     }
 
 
+def chat(body: dict) -> dict[str, object]:
+    with (MODEL / "requests").open("a") as file:
+        file.write(json.dumps(body) + "\n")
+    text = (MODEL / "reply").read_text() if (MODEL / "reply").exists() else "A"
+    letter = "B" if NAMES[body["model"]] in str(body["messages"]) else "A"
+    choice = {
+        "message": {"role": "assistant", "content": text},
+        "finish_reason": "length" if text.endswith("...") else "stop",
+        "logprobs": {"content": [{"top_logprobs": [{"token": letter, "logprob": 0.0}]}]},
+    }
+    usage = {"prompt_tokens": 600, "completion_tokens": 10, "total_tokens": 610}
+    return {"model": body["model"], "choices": [choice], "usage": usage}
+
+
 def record(event: str) -> None:
     with (MODEL / "events").open("a") as file:
         file.write(f"{event}\n")
@@ -119,6 +139,8 @@ if __name__ == "__main__":
     with (MODEL / "processes").open("a") as processes:
         processes.write(f"{os.getpid()} {os.getppid()}\n")
     record("started")
+    if (MODEL / "no-lora").exists() and "--enable-lora" in sys.argv:
+        sys.exit("ValueError: FakeForCausalLM does not support LoRA yet.")
     with contextlib.suppress(FileNotFoundError):
         sys.exit(
             f"{(MODEL / 'crash').read_text()}\nRuntimeError: Engine core initialization failed. "

@@ -28,6 +28,7 @@ class _Lease:
     until_s: float
     requests: int = 0
     replicas: int = 1
+    is_waiting: bool = False  # Whether the user has found the server not ready.
 
 
 class Demand:
@@ -58,6 +59,11 @@ class Demand:
         return sum(lease.requests for lease in self._leases.values())
 
     @property
+    def return_s(self) -> float:
+        """The time within which the runs that wait for the server send their next request."""
+        return _RETURN_S if any(lease.is_waiting for lease in self._leases.values()) else 0.0
+
+    @property
     def is_displaced(self) -> bool:
         """Whether the server has given all its GPUs to a newer version."""
         return self._limit is not None and self._limit.replicas == 0
@@ -72,7 +78,7 @@ class Demand:
             keep_s = min(self._idle_s, _RETIRED_S)
         else:
             keep_s = self._idle_s if is_ready else max(self._idle_s, _RETURN_S)
-        self._leases[user, engine] = _Lease(now_s + keep_s, requests)
+        self._leases[user, engine] = _Lease(now_s + keep_s, requests, is_waiting=not is_ready)
         if is_ready:  # The runs that waited for the start have begun to return.
             self._shorten(now_s + self._idle_s)
 

@@ -76,7 +76,8 @@ class _Model:
     def fail(self, error: str) -> None:
         _log.warning("%s", error)
         self.error, self.start_errors = error, []
-        self.retry_at_s = time.monotonic() + _RETRY_AFTER_S
+        # A run that missed the error would start the model again, and wait again.
+        self.retry_at_s = time.monotonic() + max(_RETRY_AFTER_S, self.demand.return_s)
         self.demand.expire(math.inf)
 
 
@@ -110,6 +111,8 @@ class FleetManager:
             if not model.error or (count and now_s >= model.retry_at_s):
                 model.error = ""
                 model.demand.use(user, engine, count, now_s, is_ready=model.is_ready)
+            elif count:
+                model.retry_at_s = min(model.retry_at_s, now_s + _RETRY_AFTER_S)
         return {engine.key: self._status(self._model(engine)) for engine in requests}
 
     async def forward(self, engine: EngineSettings, method: str, *args: object) -> Any:

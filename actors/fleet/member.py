@@ -8,9 +8,10 @@ import math
 import pickle
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from typing import Any
 
 from agentraft_ray._providers.connections import (
     VerdictScope,
@@ -72,6 +73,17 @@ class FleetMember:
         if settings not in self._senders:
             self._senders[settings] = ScoreSender(partial(self._send, settings))
         return await self._use.run(settings, partial(self._senders[settings].score, inputs))
+
+    async def chat(
+        self, settings: EngineSettings, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Send a Chat Completions request alone, because a batch ends with its longest reply."""
+        send = partial(self._applications.call, settings, "chat", body)
+        return await self._use.run(settings, send)
+
+    async def ready(self, settings: EngineSettings) -> VerifierFault | None:
+        """Wait until a model has a replica, or return the reason why it cannot start."""
+        return await self._use.run(settings, lambda: asyncio.sleep(0))
 
     def outage(self, settings: EngineSettings) -> VerifierFault | None:
         """Return the reason why requests for a model are waiting, if it is not running."""

@@ -8,8 +8,9 @@ import logging
 import os
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import ray
 from ray.exceptions import RayError
@@ -21,6 +22,7 @@ from agentraft_ray.actors.fleet.batching import Result
 from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.status import ServerStatus
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings, Input
 from agentraft_ray.verifier.vllm._server import SupervisedServer
 
@@ -68,6 +70,16 @@ class Replica:
             return await asyncio.gather(*(self._server.score(settings, item) for item in batch))
         finally:
             self._change_depth(-len(batch))
+
+    async def chat(
+        self, settings: EngineSettings, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Return the response to a Chat Completions request."""
+        self._change_depth(1)
+        try:
+            return await self._server.chat(settings, body)
+        finally:
+            self._change_depth(-1)
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
         """Return the mean number of open requests since the previous call."""

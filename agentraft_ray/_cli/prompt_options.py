@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+import msgspec
 
 from agentraft_ray._cli.options import Command
 from agentraft_ray._providers.registry import split_model
@@ -36,7 +37,10 @@ class PromptJob(NamedTuple):
         """The pipeline with that step."""
         from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
 
-        answer = llm(self.template, output=self.output, **self.options)
+        options = dict(self.options)
+        if "engine" in options:
+            options["engine"] = _engine_options(options["engine"])
+        answer = llm(self.template, output=self.output, **options)
         vote = Vote(voters=self.models) if len(self.models) > 1 else None
         return Pipeline([Step("answer", answer, vote=vote)], name="prompt")
 
@@ -65,15 +69,32 @@ def prompt_options(command: Command) -> Command:
     )
     @click.option("--base-url", help="The URL of a compatible server for --model.")
     @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
+    @click.option(
+        "--engine",
+        metavar="JSON",
+        help='The server settings of vllm: models, such as {"gpus": 0.5}.',
+    )
     @functools.wraps(command)
     def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
-        given = {name: kwargs.pop(name) for name in ("models", "base_url", "max_tokens")}
+        given = {name: kwargs.pop(name) for name in ("models", "base_url", "max_tokens", "engine")}
         options = {name: value for name, value in given.items() if value not in (None, ())}
         if (prompt or schema or options) and not (prompt and "models" in options):
             raise click.UsageError("A prompt needs both --prompt and --model.")
         return command(*args, prompt=prompt and _job(prompt, schema, options), **kwargs)
 
     return with_prompt
+
+
+def _engine_options(text: str) -> dict[str, Any]:
+    from agentraft_ray.verifier._engine_settings import Scaling  # noqa: PLC0415 - slow import
+
+    try:
+        options = msgspec.json.decode(text, type=dict[str, Any])
+        if "scaling" in options:
+            options["scaling"] = Scaling(**options["scaling"])
+    except (ValueError, TypeError) as error:
+        raise InvalidConfig(f"--engine must be a JSON object of settings: {error}") from None
+    return options
 
 
 def _urls_in_environment(models: list[str]) -> dict[str, str]:

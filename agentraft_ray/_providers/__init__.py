@@ -115,7 +115,10 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
             reply = await truncation_of(config, system, user, reply, probe) or reply
         return reply
 
-    reply = await connections.use(config.client_key, partial(_open, config), ask)
+    if config.client is not None:
+        reply = await ask(config.client)
+    else:
+        reply = await connections.use(config.client_key, partial(_open, config), ask)
     if isinstance(reply, Completion):
         return reply
     if reply.kind is FaultKind.TOO_LONG:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cachetools import LRUCache, cached
 
-from agentraft_ray._providers.base import ProviderConfig
+from agentraft_ray._providers.base import VLLM, ProviderConfig
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.encoded_media import split_encoded
@@ -52,7 +52,7 @@ ANY_MODEL = _COMPATIBLE_LIMITS._replace(total_bytes=_LIMITS["bedrock"].total_byt
 
 
 def _limits_of(config: ProviderConfig) -> FileLimits:
-    if config.is_third_party:
+    if config.is_third_party or config.provider == VLLM:
         return _COMPATIBLE_LIMITS
     limits = _LIMITS.get(config.provider, FileLimits())
     if config.provider == "bedrock" and not any(it in config.model for it in ("claude", "nova")):

@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
@@ -28,11 +28,16 @@ from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
+if TYPE_CHECKING:
+    from agentraft_ray._providers.attachments import Content
+
 __all__ = [
     "MAY_BE_BILLED",
     "OFFICIAL_HOSTS",
     "VERDICT",
     "VERDICT_SCHEMA",
+    "VLLM",
+    "ChatClient",
     "Completion",
     "ProviderConfig",
     "ReplyFormat",
@@ -45,6 +50,9 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+VLLM = "vllm"
+"""The provider of the generators that AgentRaft runs itself. It has no SDK and no credentials."""
 
 OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
 _MAX_QUICK_TOKENS = 8_192  # NAT gateways drop a connection after four silent minutes or more.
@@ -85,12 +93,26 @@ def merged(request: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, 
     return found
 
 
+class ChatClient(Protocol):
+    """A sender of prompts to a model."""
+
+    async def send(
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
+    ) -> Completion | VerifierFault:
+        """Send one request, and raise an exception if it fails."""
+
+
 @dataclass(frozen=True)
 class ProviderConfig:
     """The settings for requests to one model at one provider.
 
     `base_url` overrides the provider's default address. `api_key` is excluded from the repr.
-    `options_json` holds the user's own fields of the request.
+    `options_json` holds the user's own fields of the request. `client` replaces the provider's SDK.
     """
 
     provider: str
@@ -104,6 +126,7 @@ class ProviderConfig:
     is_probe: bool = False  # True if the request is sent only to learn the prompt's token count.
     reply: ReplyFormat = field(default_factory=lambda: VERDICT)
     options_json: str = field(default="{}", repr=False)
+    client: ChatClient | None = field(default=None, repr=False)
 
     @cached_property
     def options(self) -> Any:

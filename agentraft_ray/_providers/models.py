@@ -142,6 +142,7 @@ _MODEL_TRAITS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
         (r"(?:^|/)o\d", ModelTraits(Mechanism.SCHEMA, temperature=False, new_limit=True)),
         ("", ModelTraits(Mechanism.SCHEMA, new_limit=True)),
     ),
+    "vllm": (("", _SCHEMA),),
     "gemini": (
         (r"gemini-[12](?:\.0|\.1|-|$)|gemini-1\.5|gemma", _SCHEMA),
         (r"gemini-2\.5-pro", _SCHEMA),

@@ -16,7 +16,7 @@ from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["OpenAIClient", "open_client"]
+__all__ = ["OpenAIClient", "chat_request", "open_client"]
 
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
 
@@ -43,29 +43,35 @@ class OpenAIClient(SdkClient):
         timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Chat Completions request. The SDK's errors propagate."""
-        options: dict[str, Any] = {
-            "max_completion_tokens"
-            if traits.new_limit
-            else "max_tokens": config.output_token_limit(traits)
-        }
-        if traits.mechanism is Mechanism.SCHEMA:
-            reply = config.reply
-            schema = {"name": reply.name, "schema": reply.schema(traits), "strict": reply.is_strict}
-            options["response_format"] = {"type": "json_schema", "json_schema": schema}
-        elif traits.mechanism is Mechanism.JSON:
-            options["response_format"] = {"type": "json_object"}
-        if traits.thinking in _EFFORTS:
-            options["reasoning_effort"] = _EFFORTS[traits.thinking]
-        # llama.cpp ignores reasoning_effort.
-        if traits.ran_out_thinking and traits.template_options:
-            options["chat_template_kwargs"] = {"enable_thinking": False}
-        if traits.temperature and config.temperature is not None:
-            options["temperature"] = config.temperature
-        messages: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
-        content = user if isinstance(user, str) else list(map(_part, user))
-        messages.append({"role": "user", "content": content})
-        body = {"model": config.model, "messages": messages, **options}
-        return await self._post(body, config, timeout_s)
+        return await self._post(chat_request(config, traits, system, user), config, timeout_s)
+
+
+def chat_request(
+    config: ProviderConfig, traits: ModelTraits, system: str, user: Content
+) -> dict[str, Any]:
+    """Return the body of a Chat Completions request, without the user's own options."""
+    options: dict[str, Any] = {
+        "max_completion_tokens" if traits.new_limit else "max_tokens": config.output_token_limit(
+            traits
+        )
+    }
+    if traits.mechanism is Mechanism.SCHEMA:
+        reply = config.reply
+        schema = {"name": reply.name, "schema": reply.schema(traits), "strict": reply.is_strict}
+        options["response_format"] = {"type": "json_schema", "json_schema": schema}
+    elif traits.mechanism is Mechanism.JSON:
+        options["response_format"] = {"type": "json_object"}
+    if traits.thinking in _EFFORTS:
+        options["reasoning_effort"] = _EFFORTS[traits.thinking]
+    # llama.cpp ignores reasoning_effort.
+    if traits.ran_out_thinking and traits.template_options:
+        options["chat_template_kwargs"] = {"enable_thinking": False}
+    if traits.temperature and config.temperature is not None:
+        options["temperature"] = config.temperature
+    messages: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
+    content = user if isinstance(user, str) else list(map(_part, user))
+    messages.append({"role": "user", "content": content})
+    return {"model": config.model, "messages": messages, **options}
 
 
 def _part(part: str | Attachment) -> dict[str, Any]:

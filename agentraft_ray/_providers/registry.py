@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.base import OFFICIAL_HOSTS, ProviderConfig
+from agentraft_ray._providers.base import OFFICIAL_HOSTS, VLLM, ProviderConfig
 from agentraft_ray._providers.models import DEFAULT_MODELS
 from agentraft_ray._util.extras import install_command, missing_modules
 from agentraft_ray._util.throttled_log import warn_once
@@ -23,6 +23,7 @@ __all__ = [
     "MODEL_VARIABLE",
     "PROVIDERS",
     "PROVIDER_VARIABLE",
+    "STEP_PROVIDERS",
     "FoundModel",
     "Provider",
     "api_key_for",
@@ -102,6 +103,8 @@ PROVIDERS: dict[str, Provider] = {
         "gemini", "google.genai", "google", (("GOOGLE_API_KEY",), ("GEMINI_API_KEY",))
     ),
 }
+STEP_PROVIDERS = (*PROVIDERS, VLLM)
+"""The providers that the model of an `llm` step can name."""
 
 
 def split_model(model: str) -> tuple[str, str]:
@@ -111,7 +114,7 @@ def split_model(model: str) -> tuple[str, str]:
     (('openai', 'qwen3:8b'), ('', 'qwen3:8b'))
     """
     provider, _, name = model.partition(":")
-    return (provider, name) if provider in PROVIDERS and name else ("", model)
+    return (provider, name) if provider in STEP_PROVIDERS and name else ("", model)
 
 
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
@@ -276,6 +279,12 @@ def judge_model(provider: str | None, model: str | None) -> tuple[str | None, st
         InvalidConfig: The outputs could reach a provider that the model's name does not mean.
     """
     named, name = split_model(model or "")
+    if VLLM in (named, provider):
+        raise InvalidConfig(
+            f"The judge's provider must be one of {', '.join(PROVIDERS)}, got {VLLM!r}. For a "
+            f"model that AgentRaft runs, use VLLMVerifier({name!r}), which shares the server of "
+            "llm()."
+        )
     if named and provider not in (None, named):
         raise InvalidConfig(
             f"The judge's model must belong to its provider {provider!r}, got {model!r}. Name only "

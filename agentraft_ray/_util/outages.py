@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from agentraft_ray._util.model_errors import CLIENT_ERRORS, kind_of_response, status_of_code
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
@@ -31,6 +32,7 @@ __all__ = [
     "FINAL_FAULTS",
     "OVERLOADS",
     "SCOPE",
+    "KnownOutage",
     "Outage",
     "causes_of",
     "duration_s",
@@ -79,6 +81,12 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def needs_operator(self) -> bool:
         """Whether waiting cannot help, because the credentials or the model name are wrong."""
         return self.kind in {*CREDENTIAL_FAULTS, FaultKind.UNKNOWN_MODEL, FaultKind.BAD_REQUEST}
+
+
+class KnownOutage(AgentRaftError):
+    """An outage of a service that AgentRaft runs itself. The field `outage` describes it."""
+
+    outage: Outage
 
 
 # The kind of fault that an exception class indicates, and whether the request may have been sent.
@@ -259,6 +267,8 @@ def outage_of(
                     for part in cause.exceptions
                 ]
             )
+        if isinstance(cause, KnownOutage):
+            return cause.outage
         if isinstance(cause, ssl.SSLCertVerificationError):
             is_for_model = is_model_call or is_model_error(error)
             return Outage(FaultKind.UNAVAILABLE, True, endpoint) if is_for_model else None

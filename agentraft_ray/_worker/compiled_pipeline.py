@@ -293,6 +293,9 @@ class CompiledPipeline:
 
 def _engines_of(pipeline: Pipeline) -> Iterator[EngineSettings]:
     for step in pipeline.block:
+        if prompt := step.prompt:
+            voters = [name for stage in step.vote.stages for name in stage] if step.vote else []
+            yield from prompt.engines(voters or prompt.models).values()
         if step.verifier is not None:
             yield from as_verifier(step.verifier).engines()
         for child in step.children:

@@ -206,7 +206,7 @@ def _version(
     settings = survey.settings(step, output, general)
     own = _Survey([step.fn])
     children = sorted(own.child(child_pipeline(it)) for it in step.children if step.vote)
-    prompt = own.function(step.fn), step.goal, step.version, *children
+    prompt = own.function(step.fn), step.goal, step.version, *children, *_voter_weights(step)
     return StepVersion(
         settings,
         survey.code_digest(read),
@@ -216,6 +216,14 @@ def _version(
         if step.children
         else settings,
     )
+
+
+def _voter_weights(step: Step) -> list[tuple[str, str]]:
+    """Return the name and version of each self-hosted voter of a step."""
+    if step.prompt is None or step.vote is None:
+        return []
+    engines = step.prompt.engines(name for stage in step.vote.voters for name in stage)
+    return sorted((name, engine.version) for name, engine in engines.items())
 
 
 class _Survey:
@@ -262,7 +270,7 @@ class _Survey:
         for code in output.validating_code:
             self._note(code)
         settings = {
-            "prompt or model settings": short_digest(declared),
+            "prompt or model settings": short_digest(declared, *_voter_weights(step)),
             "output type": short_digest(output.schema, output.field_names, step.may_be_empty),
             "key": short_digest(self.describe(step.vote and step.vote.key)),
             "approval": short_digest(
@@ -371,7 +379,8 @@ def _parameters_of(function: object) -> list[object]:
         return []
     if isinstance(function, Prompt):  # Stored versions of `llm(llm(...))` cover these values.
         stages = function.models if function.escalates else ()
-        return [*_parameters_of(function.run), stages, "goal" in function.placeholders]
+        weights = [engine.version for engine in function.engines(function.models).values()]
+        return [*_parameters_of(function.run), stages, "goal" in function.placeholders, *weights]
     values = [*(getattr(function, "__defaults__", None) or ())]
     values += (getattr(function, "__kwdefaults__", None) or {}).values()
     for cell in getattr(function, "__closure__", None) or ():

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import TypedFunction
 from agentraft_ray.pipeline._context import StepContext
+
+if TYPE_CHECKING:
+    from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["Prompt", "PromptFunction", "PromptText", "prompt_in"]
 
@@ -46,6 +49,8 @@ class Prompt(TypedFunction):
     settings: Mapping[str, object] = field(repr=False)  # They determine the step's version.
     check_voters: Callable[[Sequence[Sequence[str]]], None] = field(repr=False)
     check_names: Callable[[Mapping[str, object], Collection[str]], None] = field(repr=False)
+    # Returns the settings of the self-hosted models among the given names.
+    engines: Callable[[Iterable[str]], Mapping[str, EngineSettings]] = field(repr=False)
 
     def __post_init__(self) -> None:
         # Decorators and the fingerprints of child runs read these names.

@@ -267,7 +267,7 @@ class Step:
                 "models, because stages replace retries. Repeat a stage instead."
             )
         if prompt:
-            prompt.check_voters(self.vote.stages if self.vote else ())
+            self._check_voters(prompt)
         self.calibration = _loaded(self.calibration, "Step")
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
@@ -281,6 +281,11 @@ class Step:
                 f"{self.children!r:.100}."
             )
         self.children = tuple(self.children)
+
+    def _check_voters(self, prompt: Prompt) -> None:
+        if self.vote and self.vote.bound:  # The certified policy may omit some voters.
+            prompt.check_voters(self.vote.voters)
+        prompt.check_voters(self.vote.stages if self.vote else ())
 
     def _check_limits(self) -> None:
         for name in ("max_retries", "max_errors", "timeout_s"):

@@ -121,7 +121,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         adapter: The address of a LoRA adapter, or "" for the model itself.
         adapter_revision: The commit of an adapter from the hub.
         adapter_digest: The digest of the adapter's files.
-        max_prompt_tokens: The maximum length of a prompt.
+        max_prompt_tokens: The maximum length of a prompt and its reply.
         dtype: As in vLLM. On a CPU, "auto" selects the fastest type that the processor supports.
         quantization: As in vLLM.
         eager: Whether to skip compilation and CUDA graphs. The server then starts sooner and needs
@@ -141,6 +141,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         server_args: Further arguments of ``vllm serve``.
         startup_timeout_s: The time limit for starting the server, in seconds.
         scaling: See `Scaling`. Ignored without a cluster.
+        context_tokens: The server's context, if it exceeds the `max_prompt_tokens` with which a
+            judge was trained. Otherwise 0.
+        is_generator: Whether the model serves an `llm` step, and so need not work as a judge.
     """
 
     model: str
@@ -164,6 +167,8 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     server_args: tuple[str, ...] = ()
     startup_timeout_s: float = 600.0
     scaling: Scaling = Scaling()
+    context_tokens: int = 0
+    is_generator: bool = False
 
     def check(self) -> None:
         """Raise InvalidConfig if a value is out of range."""
@@ -194,6 +199,11 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         return ", ".join([self.mode, self.dtype, *self.details])
 
     @property
+    def version(self) -> str:
+        """The digests of the model's files, and `flags`."""
+        return f"{self.digest}+{self.adapter_digest}({self.flags})"
+
+    @property
     def details(self) -> list[str]:
         """The parts of `flags` other than the mode and dtype."""
         parts = [f"{self.max_prompt_tokens} tokens", self.quantization, *self.server_args]
@@ -201,9 +211,16 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def server(self) -> EngineSettings:
-        """The settings of the server, without the adapter and scaling fields."""
+        """The settings of the server, without the fields in which its users may differ."""
         return msgspec.structs.replace(
-            self, adapter="", adapter_revision="", adapter_digest="", scaling=Scaling()
+            self,
+            adapter="",
+            adapter_revision="",
+            adapter_digest="",
+            scaling=Scaling(),
+            max_prompt_tokens=self.context_tokens or self.max_prompt_tokens,
+            context_tokens=0,
+            is_generator=False,
         )
 
     @property
@@ -271,6 +288,14 @@ class Engines(Protocol):
 
         The caller sets the timeout. Cancellation aborts the request in the server.
         """
+
+    async def chat(
+        self, settings: EngineSettings, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Like `score`, for a Chat Completions request. `settings` selects the model."""
+
+    async def ready(self, settings: EngineSettings) -> VerifierFault | None:
+        """Wait until a model has a server, or return the reason why it cannot start."""
 
     def outage(self, settings: EngineSettings) -> VerifierFault | None:
         """Return the reason why requests for a model are waiting, if its server is not ready."""

@@ -137,8 +137,9 @@ def test_gpu_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(_command, "is_cpu_build", lambda: False)
     assert ["--enforce-eager" in command(gpus=gpus) for gpus in (0, 0.5, 1)] == [True, True, False]
+    judge = VLLMVerifier(adapter(path.parent / "lora", path), dtype="float32", command=COMMAND)
     with pytest.raises(InvalidConfig, match="dtype must be float16 or bfloat16"):
-        command(max_lora_rank=8, dtype="float32")
+        asyncio.run(judge.start())
 
 
 async def test_cancellation_aborts_the_request(path: Path) -> None:

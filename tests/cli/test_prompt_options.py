@@ -12,8 +12,11 @@ import pytest
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.verifier.vllm._server import local_engines
+from tests.agents.test_self_hosted import instruct, prompts
 from tests.cli.conftest import CommandResult
 from tests.documents import form
+from tests.fake_vllm import COMMAND
 
 pytestmark = pytest.mark.server
 
@@ -49,6 +52,22 @@ def test_edited_prompt_keeps_its_batch(
     agentraft("batch", "retry", status["name"], "--stale", "-o", "out.parquet")
     assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12, 24]
     assert len(model.requests) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("model")
+def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
+    folders = [instruct(project / name, '{"total": 7}') for name in ("small", "large")]
+    (project / "prompt.txt").write_text("Repeat {net}")
+    engine = json.dumps({"command": COMMAND, "scaling": {"max_replicas": 2}})
+    job = (*PROMPT[:4], *(f"--model=vllm:{folder}" for folder in folders), "--engine", engine)
+    try:
+        agentraft("batch", "run", *job, "in.csv", "-o", "out.parquet", "--name", "own", code=0)
+        agentraft("batch", "retry", "own", "--stale", code=0)
+    finally:
+        local_engines().close()
+    assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [7, 7]
+    assert [len(prompts(folder)) for folder in folders] == [2, 2]
 
 
 @pytest.mark.slow

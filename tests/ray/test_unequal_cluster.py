@@ -22,6 +22,7 @@ from agentraft_ray import (
     Task,
     VerificationResult,
     Verifier,
+    llm,
     wrap,
 )
 from agentraft_ray._cli.cluster import status as status_command
@@ -30,10 +31,11 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Scaling, VLLMVerifier
 from agentraft_ray.verifier._addresses import publish
+from tests.agents.test_self_hosted import instruct, prompts
 from tests.fake_vllm import events, servers
 from tests.unequal_cluster import UnequalCluster, until
 from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
-from tests.verifier.vllm.test_served_models import model
+from tests.verifier.vllm.test_served_models import adapter, model
 from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.ray
@@ -115,6 +117,40 @@ def test_batch_waits_for_the_replacement_of_its_gpu_node(
     assert "apple: running\n  replicas: 1 running (1 GPUs each), queue: " in output
     assert server.log in output
     cluster.fleet.remove(verifier.engines()[0].model)
+
+
+def test_generator_shares_the_only_gpu_with_its_judge_and_survives_its_node(
+    unequal: UnequalCluster, cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    control = tmp_path / "writer"
+    base, lora = unequal.address("writer"), unequal.address("lora")
+    publish(instruct(control, '{"city": "Oslo"}', control=str(control)), base)
+    (adapter(tmp_path / "lora", base) / "training.json").write_text('{"max_prompt_tokens": 1024}')
+    publish(tmp_path / "lora", lora)
+    prompt = llm("Which city? {text}", output=dict[str, str], model=f"vllm:{base}")
+    step, judge = Step("city", prompt, max_retries=0, max_errors=0), VLLMVerifier(lora)
+    with pytest.raises(InvalidConfig, match="must fit the cluster together"):
+        wrap(step, verifier=rejecting("apple"), cluster=cluster)
+
+    options = {"verifier": judge, "limits": Limits(outage_retry_s=0), "cluster": cluster}
+    rows = [{"text": f"Oslo {n}"} for n in range(6)]
+    batch = wrap(step, **options).batch(rows, name="cities")
+    with ThreadPoolExecutor() as threads:
+        (control / "hold").touch()
+        ended = threads.submit(batch.run)
+        until(lambda: "held" in events(control))
+        unequal.kill_gpu_nodes()
+        until(lambda: status_of(cluster, judge).state == "waiting")
+        (control / "hold").unlink()
+        waiting = wrap(step, outage_timeout_s=0, **options).run_sync(Task("", rows[0]))
+        unequal.add_gpu_node()
+        ended.result()
+    assert "is waiting for a GPU" in str(waiting.waiting_for)
+    assert batch.status().succeeded == len(prompts(control)) == 6
+
+    until(lambda: not unequal.used_gpus())
+    (control / "crash").write_text("ValueError: broken weights")
+    assert "broken weights" in str(wrap(step, **options).run_sync(Task("", rows[1])).waiting_for)
 
 
 def test_run_that_waits_for_a_human_keeps_no_gpu(

@@ -107,7 +107,7 @@ def test_two_adapters_share_a_server_and_match_peft(
     assert "1 outputs are too long to train on: train.jsonl, line 4" in capsys.readouterr().out
     assert json.loads(Path("support/adapter_config.json").read_text())["r"] == 4
     assert expected["billing"] != pytest.approx(expected["support"], abs=0.01)
-    untrained = VLLMVerifier(base, max_lora_rank=64, max_prompt_tokens=768, **SERVER)
+    untrained = VLLMVerifier(base, **SERVER)
     for name, scores in expected.items():
         verifier = VLLMVerifier(name, **SERVER)
         assert verifier.engines()[0].key == untrained.engines()[0].key

@@ -33,8 +33,9 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
 from agentraft_ray._util.identity import digest, digest_of_parts
-from agentraft_ray._util.outages import OVERLOADS, Outage, outage_of
+from agentraft_ray._util.outages import OVERLOADS, KnownOutage, Outage, outage_of
 from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge, HostLoop
@@ -744,7 +745,9 @@ class Execution:
             await self.wait_outside(scope, Pause(error, waited_s))
         if outage.kind in OVERLOADS:
             self._owner.note_overload()
-        if not waited_s:
+        if isinstance(error, KnownOutage):  # Every row of a batch waits for a model's start.
+            warn_once("Steps are waiting, because %s", str(error))
+        elif not waited_s:
             ctx = self.host.ctx
             message = "run %s: call %r of step %r is waiting for an unavailable service: %s"
             _log.warning(

@@ -6,9 +6,8 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.base import merged
-from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
 from agentraft_ray.agents._llm.servers import check_entry
 from agentraft_ray.errors import InvalidConfig
 
@@ -45,7 +44,7 @@ class RequestOptions:
             options = json.loads(json.dumps({**(given or {})}))
         except (TypeError, ValueError) as error:
             raise InvalidConfig(f"options must be a dict of JSON values: {error}.") from None
-        is_keyed = any(name in PROVIDERS or ":" in name for name in options)
+        is_keyed = any(name in STEP_PROVIDERS or ":" in name for name in options)
         self.entries: dict[str, Any] = options if is_keyed or not options else {"": options}
         for entry, fields in self.entries.items():
             if not isinstance(fields, dict):

@@ -8,6 +8,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any
@@ -22,16 +23,19 @@ from agentraft_ray._providers import (
     generate,
 )
 from agentraft_ray._providers.attachments import Content
+from agentraft_ray._providers.base import VLLM
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
-from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
+from agentraft_ray.agents._llm.engines import SelfHostedModels
 from agentraft_ray.agents._llm.options import RequestOptions, thinking_budget
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
@@ -54,6 +58,8 @@ from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._placeholders import names_in
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import FaultKind
+from agentraft_ray.verifier._engine_settings import EngineOptions
+from agentraft_ray.verifier._model_waits import around_model_waits
 
 _Parts = Sequence[str | File]
 
@@ -79,6 +85,7 @@ def llm(
     api_key: str | Mapping[str, str] | None = None,
     region: str | None = None,
     timeout_s: float = 600.0,
+    engine: EngineOptions | Mapping[str, EngineOptions] | None = None,
 ) -> Prompt:
     """Return a step function that sends one prompt to a model and returns the typed reply.
 
@@ -92,6 +99,8 @@ def llm(
             ``goal``, and ``{name.field}`` is a field. A `File` or bytes value is attached, and
             other values are written as JSON. A function returns text, or a list of text and files.
         model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
+            ``vllm:ADDRESS`` is a model that AgentRaft runs on the cluster or as a child process,
+            from a folder, a Hugging Face id or the URL of an object store.
             With `Vote(voters=)`, each sample calls its voter instead. A list is short for stages of
             one voter, so each rejection moves to the next model.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
@@ -100,6 +109,7 @@ def llm(
         max_tokens: The limit on the reply's tokens, including reasoning. By default, it starts at
             4,096, and a reply that is cut off is requested again with four times the limit, up to
             128,000 or the server's maximum. A reply that is still cut off fails without a retry.
+            The reply of a ``vllm:`` model may fill the rest of its context.
         temperature: The sampling temperature, for models that accept one.
         options: Further fields of the provider's request, such as ``{"service_tier": "flex"}``, or
             a dict of such fields by ``provider:name`` or provider. They count for the step's
@@ -111,6 +121,8 @@ def llm(
         region: The AWS region, for Bedrock.
         timeout_s: The time limit of one request. It grows in proportion if the default token
             limit is raised beyond 16,384.
+        engine: The server's settings for ``vllm:`` models, such as ``{"gpus": 0.5}``, or a dict of
+            such settings by ``vllm:ADDRESS``. They are the options of `VLLMVerifier`.
 
     Raises:
         InvalidConfig: An argument is invalid, or the template has no placeholder.
@@ -125,7 +137,7 @@ def llm(
     models = tuple(model) if isinstance(model, list | tuple) else ()
     default = None if models or model is None else str(model)
     form, servers = OutputFormat(output), Servers(base_url, api_key)
-    own_options = RequestOptions(options)
+    own_options, self_hosted = RequestOptions(options), SelfHostedModels(engine)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
 
@@ -133,12 +145,12 @@ def llm(
         provider, name = split_model(str(model))
         if not provider:
             raise InvalidConfig(
-                f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "
-                "Pass model= or Vote(voters=). For a compatible server, use 'openai:name' with "
-                "base_url."
+                f"model must be 'provider:name' with one of {', '.join(STEP_PROVIDERS)}, got "
+                f"{model!r}. Pass model= or Vote(voters=). For a compatible server, use "
+                "'openai:name' with base_url."
             )
         key, url = servers.key_of(str(model)), servers.url_of(str(model))
-        return ProviderConfig(
+        config = ProviderConfig(
             provider,
             name,
             key,
@@ -150,6 +162,9 @@ def llm(
             reply=form.request,
             options_json=own_options.json_of(str(model)),
         )
+        return self_hosted.routed(config, max_tokens) if provider == VLLM else config
+
+    checked: list[list[str]] = []
 
     def check_voters(stages: Sequence[Sequence[str]]) -> None:
         voters = [name for stage in stages for name in stage]
@@ -160,12 +175,17 @@ def llm(
             )
         configs = map(config_of, [*voters, *([default] if default or not voters else [])])
         called = [f"{config.provider}:{config.model}" for config in configs]
+        # Audits and evaluations run a valid step with only some of its voters.
+        if any({*called} <= {*earlier} for earlier in checked):
+            return
         servers.check(called)
         own_options.check(called)
+        self_hosted.check(called)
+        checked.append(called)
 
     def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
         # `Step` cannot check a function that other code calls.
-        if base_url or api_key or models or options:
+        if base_url or api_key or models or options or engine:
             with as_final_error():
                 check_voters(stages or [[str(name)]])
         return config_of(name)
@@ -179,7 +199,10 @@ def llm(
         if hint := correction(ctx):
             parts = [*parts, f"\n\n{hint}"]
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
-        reply = await ctx.call(_with_files(ask, parts), instructions, text, name=name, kind="model")
+        send = _with_files(ask, parts)
+        stop_clock = ctx.host.clock_stopped if isinstance(ctx.host, RunningStep) else nullcontext
+        with assigned(around_model_waits, stop_clock):
+            reply = await ctx.call(send, instructions, text, name=name, kind="model")
         data = form.parse(reply, system + text)
         return data if output is str else _validated(data, declared, ctx)
 
@@ -195,6 +218,7 @@ def llm(
         "temperature": temperature,
         "servers": servers.addresses(),
         "region": region,
+        "weights": [it.version for it in self_hosted.among([default or ""]).values()] or None,
     }
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
@@ -212,6 +236,7 @@ def llm(
         settings=settings,
         check_voters=check_voters,
         check_names=partial(check_names, template or ""),
+        engines=self_hosted.among,
         run=step,
         schema_shape=form.shape,
         schema_problem=form.schema_problem,
@@ -311,7 +336,9 @@ async def _reply(
     A failure that the same request would repeat is final, unless other samples of a vote follow.
     """
     has_key = config.api_key is not None or config.base_url is not None
-    if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
+    if config.provider == VLLM:
+        grows = False  # The default limit is already the model's context.
+    elif problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
         raise ModelUnavailable(
             f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
             f"{problem}"
@@ -334,6 +361,8 @@ async def _reply(
     if reply.stop is StopReason.TRUNCATED and not votes:
         limit = "the highest possible max_tokens" if grows else f"max_tokens={config.max_tokens}"
         remedy = "Read the input in parts, as with File.split" if grows else "Raise or omit it"
+        if config.provider == VLLM and reply.tokens_out < config.max_tokens:
+            limit, remedy = "the end of its context", "Raise max_prompt_tokens in engine="
         raise NonRetryableError(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
     assert reply.response is not None
     raise replace(reply.response, text=text).failure(config.model)

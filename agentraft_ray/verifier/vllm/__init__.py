@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agentraft_ray._util.exports import exports
-from agentraft_ray.verifier._engine_settings import Scaling
+from agentraft_ray.verifier._engine_settings import EngineOptions, Scaling
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier.vllm._trained import TrainedVerifier
@@ -22,4 +22,4 @@ else:
         },
     )
 
-__all__ = ["Scaling", "TrainedVerifier", "VLLMVerifier"]
+__all__ = ["EngineOptions", "Scaling", "TrainedVerifier", "VLLMVerifier"]

@@ -23,7 +23,7 @@ from agentraft_ray.verifier._engine_settings import (
     Scores,
 )
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
-from agentraft_ray.verifier.vllm._published import FORMS, JudgeForm
+from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = ["ServerClient"]
 
@@ -117,8 +117,15 @@ class ServerClient:
                 return await self._classify(model, inputs, engine)
             if settings.mode in ENCODER_MODES:
                 return await self._encode(model, settings.mode, inputs, engine)
-            return await self._generate(model, inputs, engine, FORMS.get(settings.form))
+            return await self._generate(model, settings, inputs, engine)
         except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
+            return self._fault(error)
+
+    async def chat(self, model: str, body: Mapping[str, Any]) -> Mapping[str, Any] | VerifierFault:
+        """Return the response to a Chat Completions request for the server's `model`."""
+        try:
+            return await self._request("POST", "/v1/chat/completions", {**body, "model": model})
+        except Exception as error:  # noqa: BLE001 - any request error becomes a fault
             return self._fault(error)
 
     async def version(self) -> str | VerifierFault:
@@ -156,8 +163,9 @@ class ServerClient:
         )
 
     async def _generate(
-        self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None
-    ) -> Scores:
+        self, model: str, settings: EngineSettings, texts: Sequence[Input], engine: str
+    ) -> Scores | VerifierFault:
+        form = FORMS.get(settings.form)
         bodies = (
             json.loads(text) if form else letter_request(text) | _ONE_LETTER
             for text in map(str, texts)
@@ -165,6 +173,10 @@ class ServerClient:
         responses = await self._post_all(
             "/v1/chat/completions", ({"model": model, **body, **_SAMPLING} for body in bodies)
         )
+        if settings.context_tokens and max(map(_tokens, responses)) > settings.max_prompt_tokens:
+            # The shared server accepts longer prompts than the judge has seen in training.
+            message = f"the prompt has more than {settings.max_prompt_tokens} tokens"
+            return VerifierFault(FaultKind.TOO_LONG, message, self._source)
         replies = [response["choices"][0]["logprobs"]["content"] for response in responses]
         probabilities = [
             label_shares(form.answer(tokens), (form.right, form.wrong))

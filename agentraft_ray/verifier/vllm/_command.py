@@ -8,7 +8,6 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings
 from agentraft_ray.verifier.vllm._models import is_quantized
 
@@ -18,6 +17,7 @@ __all__ = [
     "dtype_of",
     "fastest_cpu_dtype",
     "is_cpu_build",
+    "lora_problem",
     "serve_command",
     "serve_environment",
 ]
@@ -37,11 +37,6 @@ _BFLOAT16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
 def serve_command(settings: EngineSettings, path: str) -> list[str]:
     """Return the command that serves the model in `path`, without a listen address."""
     is_cpu = _is_on_cpu(settings)
-    if settings.max_lora_rank and settings.dtype in ("float", "float32") and not is_cpu:
-        raise InvalidConfig(
-            f"dtype must be float16 or bfloat16 for LoRA adapters on a GPU, got {settings.dtype}. "
-            "Omit dtype=."
-        )
     options: dict[str, object] = {
         "served-model-name": BASE_MODEL,
         "dtype": dtype_of(settings, path),
@@ -79,6 +74,17 @@ def serve_command(settings: EngineSettings, path: str) -> list[str]:
     ]
     executable = settings.command or (sys.executable, "-m", "vllm.entrypoints.cli.main")
     return [*executable, "serve", path, *values, *switches, *settings.server_args]
+
+
+def lora_problem(settings: EngineSettings) -> str:
+    """Return the reason why the server cannot accept adapters as configured, or ""."""
+    is_float32 = settings.dtype in ("float", "float32")
+    if not settings.max_lora_rank or not is_float32 or _is_on_cpu(settings):
+        return ""
+    return (
+        f"dtype must be float16 or bfloat16 for LoRA adapters on a GPU, got {settings.dtype}. "
+        "Omit dtype=."
+    )
 
 
 def _is_on_cpu(settings: EngineSettings) -> bool:

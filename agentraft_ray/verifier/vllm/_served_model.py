@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
 from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope, has_fleet
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._util.extras import describe_missing
@@ -20,6 +22,7 @@ from agentraft_ray.verifier._engine_settings import (
     EngineOptions,
     EngineSettings,
     Input,
+    Scaling,
     Scores,
     encode_ray_options,
 )
@@ -28,6 +31,7 @@ from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._models import (
     Kind,
     ModelFiles,
+    context_tokens,
     label_of,
     open_model,
 )
@@ -39,7 +43,7 @@ from agentraft_ray.verifier.vllm._server import (
     probe_inputs,
 )
 
-__all__ = ["ServedModel"]
+__all__ = ["ServedModel", "generator_settings"]
 
 _SOURCE = "vllm"
 _DEFAULT_MAX_LORA_RANK = 64
@@ -240,28 +244,49 @@ class ServedModel:
         return ""
 
 
-def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSettings:
+def generator_settings(address: str, options: EngineOptions) -> EngineSettings:
+    """Validate the model of an `llm` step, and return its settings. Raises InvalidConfig."""
+    settings = _settings(open_model(address, "generate", options.get("revision", "")), "", options)
+    tokens = settings.server.max_prompt_tokens
+    return replace(settings, max_prompt_tokens=tokens, context_tokens=0, is_generator=True)
+
+
+def _option_values(options: EngineOptions) -> dict[str, Any]:
+    """Convert the user's options to fields of `EngineSettings`, or raise `InvalidConfig`."""
     if unknown := options.keys() - EngineOptions.__annotations__.keys():
         raise InvalidConfig(
             f"Unknown options: {', '.join(sorted(unknown))}. Valid options are "
             f"{', '.join(EngineOptions.__annotations__)}."
         )
-    values: dict[str, Any] = {"max_prompt_tokens": files.max_prompt_tokens, **options}
+    values: dict[str, Any] = dict(options)
     for name in {"command", "server_args"} & values.keys():
         if isinstance(values[name], str):
             raise InvalidConfig(
                 f"{name} must be a list of arguments, got the string {values[name]!r}."
             )
         values[name] = tuple(map(str, values[name]))
+    if not isinstance(values.get("scaling", Scaling()), Scaling):
+        raise InvalidConfig(f"scaling must be a Scaling, got {values['scaling']!r:.100}.")
     ray_options = dict(values.get("ray_options") or {})
     if "num_gpus" in ray_options and "gpus" not in values:
         values["gpus"] = ray_options.pop("num_gpus")
     values["ray_options"] = encode_ray_options(ray_options)
+    return values
+
+
+def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSettings:
+    values = {"max_prompt_tokens": files.max_prompt_tokens, **_option_values(options)}
     if base := files.base:
         values["revision"] = base.revision
         is_small = sum(base.sizes[name] for name in base.weights) <= _SMALL_ENCODER_BYTES
         if is_small and files.kind not in ("classify", "generate"):
             values.setdefault("gpus", _SMALL_ENCODER_GPUS)
+    if base and files.kind == "generate" and not form:
+        # With these defaults, a generator and all judges of its base model have the same server.
+        values.setdefault("max_lora_rank", _DEFAULT_MAX_LORA_RANK)
+        context = context_tokens(base.json("config.json"))
+        if "max_prompt_tokens" not in options and context > files.max_prompt_tokens:
+            values["context_tokens"] = context
     if adapter := files.adapter:
         values = {
             "adapter": adapter.version.address,

@@ -22,9 +22,11 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._util.blocking import runtime_threads
@@ -47,6 +49,7 @@ from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
     describe,
+    lora_problem,
     serve_command,
     serve_environment,
 )
@@ -60,6 +63,7 @@ __all__ = [
     "ask_engines",
     "current_engines",
     "local_engines",
+    "probe",
     "probe_inputs",
 ]
 
@@ -74,11 +78,15 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 5.0, 300.0
 _STABLE_S = 120.0  # a server that has run this long is restarted without a delay
 _PROBE_AFTER_S = 30.0  # probe a server that has left requests unanswered for this long
 _PROBE_TIMEOUT_S = 300.0
+_METRICS_TIMEOUT_S = 10.0
 _LOG_TAIL_BYTES = 64 * 1024
 _LOG_TAIL_LINES, _LOG_LINE_CHARS = 20, 300
 _KEEP_LOGS_S = 7 * 24 * 3_600
 # vLLM aborts its start with this message if a neighbour on the GPU frees memory meanwhile.
 _DISTURBED = "Error in memory profiling"
+_NO_LORA = re.compile(r"\w+ does not support LoRA")
+_TOKEN_COUNTERS = re.compile(r"^vllm:(?:prompt|generation)_tokens_total.*", re.MULTILINE)
+_CHAT_PROBE = {"messages": [{"role": "user", "content": "Hello."}], "max_tokens": 1}
 _ERROR_LINE = re.compile(
     r"(?:\w*(?:Error|Exception): |Value error, |error: )(?!.*See root cause above).*"
 )
@@ -124,6 +132,15 @@ def probe_inputs(settings: EngineSettings) -> list[Input]:
     return ["request: Numbers: 3 and 8. Larger: answer: 8"]
 
 
+async def probe(engines: Engines, settings: EngineSettings) -> VerifierFault | None:
+    """Send a request that a working generator or judge can answer, and return its fault."""
+    if settings.is_generator:
+        result: object = await engines.chat(settings, _CHAT_PROBE)
+    else:
+        result = await engines.score(settings, probe_inputs(settings))
+    return result if isinstance(result, VerifierFault) else None
+
+
 class SupervisedServer:
     """A vLLM server that starts immediately and is restarted until `close` is called.
 
@@ -145,6 +162,7 @@ class SupervisedServer:
         self._socket = str(self._folder / "socket")
         self._unanswered_since = math.inf
         self._ready_at: float | None = None
+        self._lora_problem = lora_problem(settings)  # If set, only the base model is served.
         self._loop = asyncio.new_event_loop()
         self._task = self._loop.create_task(self._supervise())
         self._thread = threading.Thread(
@@ -162,19 +180,36 @@ class SupervisedServer:
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs, after waiting for startup and loading the adapter if needed."""
+        return await self._ask(
+            settings, lambda client, name: client.score(name, settings, inputs, self.state.engine)
+        )
+
+    async def chat(
+        self, settings: EngineSettings, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Like `score`, for a Chat Completions request."""
+        return await self._ask(settings, lambda client, name: client.chat(name, body))
+
+    async def _ask(
+        self,
+        settings: EngineSettings,
+        send: Callable[[ServerClient, str], Awaitable[T | VerifierFault]],
+    ) -> T | VerifierFault:
         if (fault := await self.ready()) is not None:
             return fault
-        client = await self._client()
-        name, engine = settings.adapter_digest or BASE_MODEL, self.state.engine
+        if settings.adapter and self._lora_problem:
+            message = f"vLLM cannot load the adapter {settings.adapter}: {self._lora_problem}"
+            return VerifierFault(FaultKind.UNAVAILABLE, message, _SOURCE)
+        client, name = await self._client(), settings.adapter_digest or BASE_MODEL
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
-        result = await client.score(name, settings, inputs, engine)
+        result = await send(client, name)
         if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
             # Loading also fails if a concurrent request has already loaded the adapter.
             problem = await _load_adapter(client, settings)
-            result = await client.score(name, settings, inputs, engine)
+            result = await send(client, name)
             if problem and isinstance(result, VerifierFault) and result.status == 404:
                 return problem
-        if isinstance(result, Scores):
+        if not isinstance(result, VerifierFault):
             self._unanswered_since = math.inf
         return result
 
@@ -236,12 +271,13 @@ class SupervisedServer:
             require_extra("The machine that runs the model", "vllm")
         path = await _download(servable_path, self.settings)
         _log.info("Starting vLLM for %s. Its log is %s.", self.settings.model, self.log)
+        settings = replace(self.settings, max_lora_rank=0) if self._lora_problem else self.settings
         async with contextlib.AsyncExitStack() as stack:
             client = await ServerClient.open(self._socket, _SOURCE)
             stack.push_async_callback(client.close)
             async with _startup_lock(self.settings):
                 process = stack.enter_context(
-                    _spawn(self.settings, path, self._folder, self._socket, self.log)
+                    _spawn(settings, path, self._folder, self._socket, self.log)
                 )
                 self.state = self.state._replace(pid=process.pid)
                 version = await self._wait_for_start(process, client)
@@ -264,6 +300,9 @@ class SupervisedServer:
                 f"{process.last_error()}"
             ) from None
         except _ServerError as error:
+            if not self._lora_problem and (unsupported := _NO_LORA.search(process.tail())):
+                self._lora_problem = f"{unsupported[0]}."
+                raise _TransientError(f"{unsupported[0]}, so it gets no adapters.") from None
             if _DISTURBED in process.tail():
                 raise _TransientError(str(error)) from None
             raise
@@ -275,23 +314,38 @@ class SupervisedServer:
             await asyncio.sleep(_POLL_S)
             process.check()
             if time.monotonic() - self._unanswered_since > _PROBE_AFTER_S:
+                before = await _token_counters(client)
                 try:
                     async with asyncio.timeout(_PROBE_TIMEOUT_S):
                         await self._probe(process, client)
                 except TimeoutError:
+                    if await _token_counters(client) not in ([], before):
+                        continue  # The probe is queued behind long replies.
                     raise _ServerError(
                         f"the server did not respond within {_PROBE_TIMEOUT_S:g} s"
                     ) from None
                 self._unanswered_since = math.inf
 
     async def _probe(self, process: _Process, client: ServerClient) -> None:
-        result = await client.score(BASE_MODEL, self.settings, probe_inputs(self.settings), "")
+        if self.settings.mode == "generate" and not self.settings.form:
+            result: object = await client.chat(BASE_MODEL, _CHAT_PROBE)
+        else:
+            result = await client.score(BASE_MODEL, self.settings, probe_inputs(self.settings), "")
         if isinstance(result, VerifierFault):
             raise _ServerError(f"a test request failed: {result.message}. {process.last_error()}")
-        if not all(row and all(map(math.isfinite, row)) for row in result.probabilities):
+        rows = result.probabilities if isinstance(result, Scores) else []
+        if not all(row and all(map(math.isfinite, row)) for row in rows):
             raise _ServerError(
                 "the model returns invalid probabilities. Check that its head was trained."
             )
+
+
+async def _token_counters(client: ServerClient) -> list[str]:
+    """Return the metrics that grow while the engine works, or [] if they cannot be read."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_METRICS_TIMEOUT_S):
+            return _TOKEN_COUNTERS.findall(await client.metrics())
+    return []
 
 
 async def _download(find: Callable[[EngineSettings], str], settings: EngineSettings) -> str:
@@ -436,6 +490,16 @@ class LocalEngines:
     ) -> Scores | VerifierFault:
         """Score the inputs on the server for `settings`, starting it if necessary."""
         return await self.server(settings).score(settings, inputs)
+
+    async def chat(
+        self, settings: EngineSettings, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Like `score`, for a Chat Completions request."""
+        return await self.server(settings).chat(settings, body)
+
+    async def ready(self, settings: EngineSettings) -> VerifierFault | None:
+        """Wait until a model has a server, or return the reason why it cannot start."""
+        return await self.server(settings).ready()
 
     def outage(self, settings: EngineSettings) -> VerifierFault | None:
         """Return the reason why requests for a model are waiting, if its server is not ready."""

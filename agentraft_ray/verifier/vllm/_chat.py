@@ -1,0 +1,118 @@
+"""The client through which an `llm` step reaches a model that AgentRaft runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from agentraft_ray._providers.attachments import Content
+from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest
+from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._providers.openai import chat_request
+from agentraft_ray._util.outages import KnownOutage, Outage
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._engine_settings import Engines, EngineSettings
+from agentraft_ray.verifier._model_waits import around_model_waits
+from agentraft_ray.verifier.vllm._server import current_engines
+
+__all__ = ["EngineChat"]
+
+_READY_WAIT_S = 2.0  # A longer wait is an outage, whose cause the run's status can show.
+_POLL_S = 1.0
+_ENGINE_DIED = "EngineCore encountered an issue"  # The last response of a server that then exits.
+
+
+@dataclass(frozen=True)
+class EngineChat:
+    """A `ChatClient` for a model of the fleet or, without a cluster, of this process."""
+
+    settings: EngineSettings
+
+    async def send(
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
+    ) -> Completion | VerifierFault:
+        """Send one Chat Completions request, and charge it to the running step.
+
+        Raises:
+            KnownOutage: The server is not ready, was lost, or cannot start.
+            AgentRaftError: The server has responded with an error.
+            TimeoutError: The running server did not respond in time.
+        """
+        engines = current_engines()
+        if (fault := await self._wait_for_server(engines)) is not None:
+            raise _error_of(fault, config)
+        body = merged(chat_request(config, traits, system, user), config.options)
+        exchange = Exchange(_request_of(config, body))
+        with await exchange.admitted():
+            try:
+                async with asyncio.timeout(timeout_s):
+                    response = await self._send_while_running(engines, body)
+                if not isinstance(response, VerifierFault):
+                    response = {**response, "model": config.model}  # The server uses an alias.
+                    exchange.received(response)
+            except BaseException as error:
+                exchange.failed(error)
+                raise
+        exchange.finish()
+        if isinstance(response, VerifierFault):
+            raise _error_of(response, config)
+        return read(lambda it: completion_of("openai_chat", it), response, config.endpoint)
+
+    async def _wait_for_server(self, engines: Engines) -> VerifierFault | None:
+        with around_model_waits.get()(), contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_READY_WAIT_S):
+                return await engines.ready(self.settings)
+        return engines.outage(self.settings)
+
+    async def _send_while_running(
+        self, engines: Engines, body: Mapping[str, Any]
+    ) -> Mapping[str, Any] | VerifierFault:
+        """Return the response, or an outage as soon as the model has no server left."""
+        if body["max_tokens"] >= self.settings.max_prompt_tokens:
+            # vLLM rejects such a limit. Without one, the reply may fill the rest of the context.
+            body = {name: value for name, value in body.items() if name != "max_tokens"}
+        with unmetered():  # The hook would meter the HTTP request to a child process again.
+            request = asyncio.ensure_future(engines.chat(self.settings, body))
+        try:
+            while True:
+                await asyncio.wait([request], timeout=_POLL_S)
+                if request.done():
+                    return request.result()
+                if (outage := engines.outage(self.settings)) is not None:
+                    return outage
+        finally:
+            request.cancel()
+
+
+def _request_of(config: ProviderConfig, body: Mapping[str, Any]) -> ModelRequest:
+    return ModelRequest(
+        config.provider,
+        "/chat/completions",
+        "openai_chat",
+        config.model,
+        base_url="",
+        body=body,
+        is_streamed=False,
+        is_async=True,
+    )
+
+
+def _error_of(fault: VerifierFault, config: ProviderConfig) -> Exception:
+    is_response = fault.status and _ENGINE_DIED not in fault.message
+    if is_response or not (fault.is_outage or fault.kind is FaultKind.UNAVAILABLE):
+        return AgentRaftError(f"{config.endpoint}: {fault.message}", status_code=fault.status)
+    # A start is no overload, so it must not lower the concurrency of a batch.
+    kind = FaultKind.CONNECTION if fault.is_outage else fault.kind
+    outage = Outage(kind, is_harmless=True, endpoint=config.endpoint, has_answered=True)
+    return KnownOutage(fault.message, outage=outage)

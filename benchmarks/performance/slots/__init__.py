@@ -1,0 +1,1 @@
+"""The share of a self-hosted model's slots that a batch keeps busy."""

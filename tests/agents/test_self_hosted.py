@@ -1,0 +1,231 @@
+"""Tests of ``llm(model="vllm:ADDRESS")`` with a scripted server as a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import os
+import signal
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Budget, Limits, Price, Step, StepContext, Task, Vote, llm, wrap
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import Audit, evaluate
+from agentraft_ray.verifier import LLMVerifier, Scaling, VLLMVerifier
+from agentraft_ray.verifier.vllm import _chat, _server
+from tests.actors.test_vllm_server import until
+from tests.fake_vllm import COMMAND, events, servers
+from tests.verifier.vllm.test_served_models import adapter, model, weights
+from tests.verifier.vllm.test_vllm import request
+
+pytestmark = pytest.mark.slow
+
+TASK = Task("", {"text": "I live in Oslo."})
+OSLO = '{"city": "Oslo"}'
+
+
+@dataclass
+class Place:
+    city: str
+
+
+def instruct(folder: Path, reply: str = OSLO, **config: Any) -> Path:
+    model(folder, architectures=["LlamaForCausalLM"], max_position_embeddings=2_048, **config)
+    (folder / "chat_template.jinja").write_text("{{ messages }}")
+    (folder / "reply").write_text(reply)
+    return folder
+
+
+def prompts(folder: Path) -> list[dict[str, Any]]:
+    """Return the requests of generators, without verdicts and health checks."""
+    bodies = map(json.loads, (folder / "requests").read_text().splitlines())
+    return [body for body in bodies if body.get("max_tokens") != 1]
+
+
+def city(*folders: Path, **options: Any) -> Any:
+    names = [f"vllm:{folder}" for folder in folders]
+    options = {
+        "model": names[0] if len(names) == 1 else names or None,
+        "engine": {"command": COMMAND},
+    } | options
+    return llm("Which city? {text}", output=Place, **options)
+
+
+def run(step: Step, task: Task = TASK, **options: Any) -> Any:
+    with wrap(step, store="memory", **options) as coordinator:
+        return coordinator.run_sync(task)
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(_server, "_POLL_S", 0.01)
+    monkeypatch.setattr(_server, "_MIN_BACKOFF_S", 0.05)
+    yield
+    _server.local_engines().close()
+
+
+@pytest.fixture
+def base(tmp_path: Path) -> Path:
+    return instruct(tmp_path / "gpt-4o")  # The name must not give it a list price.
+
+
+def test_typed_reply_is_metered_once(base: Path) -> None:
+    step = Step("city", city(base, options={"vllm": {"top_p": 0.9}}))
+    result = run(step, prices={f"vllm:{base}": Price(input=1.0, output=10.0)})
+    assert result.output == Place("Oslo")
+    assert (result.cost.tokens, result.cost.usd) == (610, pytest.approx(0.0007))
+    (body,) = prompts(base)
+    assert (body["top_p"], body["response_format"]["type"]) == (0.9, "json_schema")
+    assert "max_tokens" not in body
+    assert run(step).cost.usd is None
+
+
+def test_budget_stops_the_request(base: Path) -> None:
+    assert not run(Step("city", city(base)), budget=Budget(max_tokens=5)).success
+    assert not prompts(base)
+
+
+@pytest.mark.parametrize("form", ["PNG", "PDF"])
+def test_files_are_sent_as_images(base: Path, form: str) -> None:
+    pytest.importorskip("PIL.Image").new("RGB", (40, 40), "red").save(data := io.BytesIO(), form)
+    assert run(Step("city", city(base)), Task("", {"text": data.getvalue()})).success
+    assert prompts(base)[0]["messages"][-1]["content"][-1]["type"] == "image_url"
+
+
+def test_reply_that_fills_the_context_escalates(base: Path, tmp_path: Path) -> None:
+    endless = instruct(tmp_path / "endless", "Well...")
+    assert run(Step("city", city(endless, base))).output == Place("Oslo")
+    assert len(prompts(endless)) == 1
+    assert "Raise max_prompt_tokens" in str(run(Step("city", city(endless))).error)
+
+
+def test_child_runs_use_the_model(base: Path) -> None:
+    child = Step("city", city(base))
+
+    async def parent(ctx: StepContext) -> list[Place]:
+        return await asyncio.gather(ctx.run(child), ctx.run(child))
+
+    result = run(Step("parent", parent, children=[child]))
+    assert (result.output, result.cost.tokens) == ([Place("Oslo")] * 2, 1_220)
+
+
+def vote_of(*folders: Path) -> Step:
+    engine = {f"vllm:{folder}": {"command": COMMAND} for folder in folders}
+    first, second = engine
+    return Step("city", city(engine=engine), vote=Vote([[first, first], [second]]))
+
+
+@pytest.mark.parametrize("action", ["audit", "evaluate"])
+async def test_measurements_wait_for_voters_with_their_own_options(
+    base: Path, tmp_path: Path, action: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_chat, "_READY_WAIT_S", 0.001)
+    step, limits = vote_of(base, large := instruct(tmp_path / "large")), Limits(outage_retry_s=0)
+    if action == "evaluate":
+        report = await asyncio.to_thread(evaluate, step, [TASK], limits=limits, max_trials=2)
+        assert report.trials, report
+        return
+    async with wrap(step, store="memory", limits=limits) as coordinator:
+        batch = coordinator.batch([TASK.inputs], name="cities")
+        await asyncio.to_thread(batch.run)
+        await Audit(coordinator, "cities").draw(coordinator)
+    assert (len(prompts(base)), len(prompts(large))) == (2, 1)
+
+
+def test_generator_and_judges_share_a_server(base: Path, tmp_path: Path) -> None:
+    for name, tokens in (("lora", 1_024), ("short", 512)):
+        record = json.dumps({"max_prompt_tokens": tokens})
+        (adapter(tmp_path / name, base) / "training.json").write_text(record)
+    for judge in (base, tmp_path / "lora"):
+        assert run(Step("city", city(base), verifier=VLLMVerifier(judge, command=COMMAND))).success
+    assert run(Step("city", city(tmp_path / "short"))).success
+    assert prompts(base)[-1]["model"] != "model"
+    verdict = asyncio.run(VLLMVerifier(tmp_path / "short", command=COMMAND).verify(request()))
+    assert "more than 512 tokens" in verdict.reasoning
+    assert events(base).count("started") == 1
+
+
+def test_model_without_lora_support_still_generates(base: Path, tmp_path: Path) -> None:
+    (base / "no-lora").touch()
+    assert run(Step("city", city(base))).success
+    result = run(Step("city", city(adapter(tmp_path / "lora", base))))
+    assert "does not support LoRA" in str(result.waiting_for)
+
+
+@pytest.mark.parametrize("place", ["model", "voter", "child"])
+def test_version_has_the_weights_but_not_the_placement(base: Path, place: str) -> None:
+    def version(**engine: Any) -> str:
+        step = Step("city", city(base, engine=engine))
+        if place != "model":
+            step = Step("city", city(engine=engine), vote=Vote([f"vllm:{base}"] * 2))
+        if place == "child":
+            step = Step("parent", str, children=[step])
+        with wrap(step, store="memory") as coordinator:
+            return coordinator._compiled.version
+
+    first = version()
+    assert first == version(
+        gpus=0.5,
+        eager=True,
+        kv_bytes=9,
+        max_lora_rank=0,
+        scaling=Scaling(max_replicas=2),
+        ray_options={"accelerator_type": "L4"},
+    )
+    edits = {
+        "dtype": "float16",
+        "quantization": "fp8",
+        "max_prompt_tokens": 999,
+        "server_args": ["--seed=1"],
+    }
+    assert first not in [version(**{name: value}) for name, value in edits.items()]
+    (base / "model.safetensors").write_bytes(weights(3))
+    assert first != version()
+
+
+async def test_start_and_loss_use_no_retry_and_no_step_time(base: Path) -> None:
+    (base / "loading").touch()
+    step = Step("city", city(base), timeout_s=3, max_retries=0, max_errors=0)
+    async with wrap(step, store="memory") as coordinator:
+        running = asyncio.ensure_future(coordinator.run(TASK))
+        await asyncio.wait([running], timeout=4)
+        (base / "loading").unlink()
+        assert (await running).success
+        (base / "hold").touch()
+        running = asyncio.ensure_future(coordinator.run(Task("", {"text": "Oslo"})))
+        await until(lambda: "held" in events(base), "the request")
+        os.killpg(*servers(base), signal.SIGKILL)
+        (base / "hold").unlink()
+        assert ((await running).output, (await running).cost.tokens) == (Place("Oslo"), 610)
+
+
+def test_server_that_cannot_start_needs_an_operator(base: Path) -> None:
+    (base / "crash").write_text("ValueError: broken weights")
+    assert "broken weights" in str(run(Step("city", city(base))).waiting_for)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"model": "vllm:/nowhere"}, "must be a folder"),
+        ({"model": "openai:small"}, "Each entry of engine must name"),
+        ({"base_url": "http://localhost"}, "write 'openai:"),
+        ({"engine": {"gpu": 1}}, "Unknown options: gpu"),
+        ({"engine": {"vllm:other": {}}}, "Each entry of engine must name"),
+        ({"engine": {"vllm": {}, "gpus": 1}}, "Each entry of engine must map"),
+    ],
+)
+def test_invalid_options(base: Path, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        Step("city", city(base, **options))
+
+
+def test_hosted_judge_names_the_right_class() -> None:
+    with pytest.raises(InvalidConfig, match=r"use VLLMVerifier\('owner/name'\)"):
+        LLMVerifier(model="vllm:owner/name")

@@ -1,0 +1,41 @@
+"""Tests of ``llm(model="vllm:ADDRESS")`` with a real server and default options."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import pytest
+
+from agentraft_ray import Step, Task, llm, wrap
+from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.verifier.vllm._server import local_engines
+from tests.verifier.vllm.test_vllm import request
+
+pytestmark = pytest.mark.vllm
+
+GRANITE = "ibm-granite/granite-4.0-350m"
+
+
+@dataclass
+class Address:
+    city: str
+    house_number: int
+    country: Literal["France", "Germany"]
+
+
+async def test_typed_generator_shares_its_server_with_a_judge() -> None:
+    prompt = llm("Extract the address: {text}", output=Address, model=f"vllm:{GRANITE}")
+    judge = VLLMVerifier(GRANITE)
+    try:
+        async with wrap(Step("read", prompt), store="memory") as coordinator:
+            result = await coordinator.run(Task("", {"text": "12 Rue Neuve, Lyon, France"}))
+            assert result.success, result.error or result.waiting_for
+            assert isinstance(result.output, Address)
+            assert result.cost.tokens > 0
+            too_long = await coordinator.run(Task("", {"text": "Lyon, " * 9_000}))
+            assert "8192" in str(too_long.error)
+        assert local_engines().server(*judge.engines()).state.engine
+        assert (await judge.verify(request(deadline_s=600))).failure is None
+    finally:
+        judge.close()
