@@ -113,11 +113,10 @@ def chat(body: dict) -> dict[str, object]:
     with (MODEL / "requests").open("a") as file:
         file.write(json.dumps(body) + "\n")
     text = (MODEL / "reply").read_text() if (MODEL / "reply").exists() else "A"
-    letter = "B" if NAMES[body["model"]] in str(body["messages"]) else "A"
     choice = {
         "message": {"role": "assistant", "content": text},
         "finish_reason": "length" if text.endswith("...") else "stop",
-        "logprobs": {"content": [{"top_logprobs": [{"token": letter, "logprob": 0.0}]}]},
+        "logprobs": {"content": [{"top_logprobs": [{"token": "A", "logprob": 0.0}]}]},
     }
     usage = {"prompt_tokens": 600, "completion_tokens": 10, "total_tokens": 610}
     return {"model": body["model"], "choices": [choice], "usage": usage}

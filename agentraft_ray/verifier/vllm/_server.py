@@ -28,12 +28,15 @@ from typing import IO, Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
+from agentraft_ray._providers.hooks.exchange import request_counter
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.private_files import open_private, private_folder
 from agentraft_ray._util.retries import retry
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import (
@@ -164,7 +167,9 @@ class SupervisedServer:
         self._ready_at: float | None = None
         self._lora_problem = lora_problem(settings)  # If set, only the base model is served.
         self._loop = asyncio.new_event_loop()
-        self._task = self._loop.create_task(self._supervise())
+        # Health checks must not be charged to the step that happens to start the server.
+        with unmetered(), assigned(request_counter, None):
+            self._task = self._loop.create_task(self._supervise())
         self._thread = threading.Thread(
             target=self._run_loop, name=f"vllm {settings.key}", daemon=True
         )
