@@ -129,7 +129,7 @@ async def test_measurements_wait_for_voters_with_their_own_options(
     step, limits = vote_of(base, large := instruct(tmp_path / "large")), Limits(outage_retry_s=0)
     if action == "evaluate":
         report = await evaluate(step, [TASK], limits=limits, max_trials=2)
-        print(report)
+        assert "vote (1)" in str(report)
         return
     async with wrap(step, store="memory", limits=limits) as coordinator:
         batch = coordinator.batch([TASK.inputs], name="cities")

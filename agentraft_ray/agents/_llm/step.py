@@ -8,7 +8,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any
@@ -200,8 +200,7 @@ def llm(
             parts = [*parts, f"\n\n{hint}"]
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
         send = _with_files(ask, parts)
-        stop_clock = ctx.host.clock_stopped if isinstance(ctx.host, RunningStep) else nullcontext
-        with assigned(around_model_waits, stop_clock):
+        with _untimed_model_waits(ctx):
             reply = await ctx.call(send, instructions, text, name=name, kind="model")
         data = form.parse(reply, system + text)
         return data if output is str else _validated(data, declared, ctx)
@@ -242,6 +241,13 @@ def llm(
         schema_problem=form.schema_problem,
     )
     return declared
+
+
+def _untimed_model_waits(ctx: StepContext) -> AbstractContextManager[None]:
+    """Return a context in which a wait for a self-hosted model stops the step's clock."""
+    if not isinstance(ctx.host, RunningStep):
+        return nullcontext()
+    return assigned(around_model_waits, ctx.host.clock_stopped)
 
 
 def _check_prompt(prompt: object) -> None:
