@@ -95,8 +95,13 @@ async def _certify(
 
 
 @verifier_group.command("train")
-@click.argument("files", type=_PATH, nargs=-1)
-@click.option("--out", type=_PATH, required=True, help="The folder to create.")
+@click.argument("files", nargs=-1)
+@click.option(
+    "--out",
+    metavar="ADDRESS",
+    required=True,
+    help="A new folder, or a URL such as s3://BUCKET/NAME. Repeat the command to resume.",
+)
 @click.option(
     "--batch",
     "batches",
@@ -115,7 +120,7 @@ async def _certify(
 )
 @click.option("--max-rows", default=MAX_ROWS, help="The size of the sample of a batch or file.")
 @click.option("--trust-verifiers", is_flag=True, help="Also use your checks' verdicts as labels.")
-@click.option("--test", type=_PATH, help="Test on this file, instead of on part of the data.")
+@click.option("--test", metavar="FILE", help="Test on this file, instead of on part of the data.")
 @click.option(
     "--method",
     type=click.Choice(list(BASE_MODELS)),
@@ -124,7 +129,7 @@ async def _certify(
 )
 @click.option(
     "--model",
-    help="The base model's folder or Hugging Face id. The defaults are "
+    help="The base model's folder, Hugging Face id or URL. The defaults are "
     f"{', '.join(f'{model} ({method})' for method, model in BASE_MODELS.items())}.",
 )
 @click.option(
@@ -174,10 +179,10 @@ def train_command(
 
 @verifier_group.command("measure")
 @click.argument("verifier", metavar="MODULE:NAME")
-@click.argument("files", type=_PATH, nargs=-1, required=True)
+@click.argument("files", nargs=-1, required=True)
 @click.option("--plot", type=_PATH, help=_PLOT_HELP)
 @file_errors()
-def measure_command(verifier: str, files: tuple[Path, ...], plot: Path | None) -> int:
+def measure_command(verifier: str, files: tuple[str, ...], plot: Path | None) -> int:
     """Measure how well a verifier finds the wrong outputs in labelled FILES.
 
     For the labels of a batch, use `agentraft batch audit --shadow`.

@@ -43,12 +43,13 @@ _WITHOUT_CLASSIFIER: dict[str, _Stages] = {
     "two voters": [["cheap", "strong"]],
 }
 _WITH_CLASSIFIER: dict[str, _Stages] = {
-    "cheap with classifier": [["cheap"]],
+    "classifier": [["cheap"]],
     "escalation": [["cheap"], ["strong"]],
 }
 _LEGEND = (
     "Wrong counts the results that ship without a review. Cost is per row, in calls of the strong "
-    "model; 'with training' adds the calls of the pilot. Brackets hold 95% intervals."
+    "model; '+ pilot' adds the calls for training. 'classifier' is the cheap model with the "
+    "classifier. Brackets hold 95% intervals."
 )
 
 
@@ -243,7 +244,7 @@ async def _train(pilot: Coordinator, out: Path, encoder: str | None) -> tuple[Ve
 
 def _outcome_table(outcomes: Sequence[Outcome]) -> str:
     return table(
-        ["policy", "labels", "wrong", "of shipped", "review", "cost", "with training"],
+        ["policy", "labels", "wrong", "of shipped", "review", "cost", "+ pilot"],
         (
             [
                 one.policy,
@@ -264,18 +265,15 @@ def _detection_table(detections: Sequence[Detection]) -> str:
         value, low, high = estimate.value, estimate.low, estimate.high
         return "-" if value is None else f"{value:.2f} [{low:.2f}, {high:.2f}]"
 
+    reports = [one.report for one in detections]
     return table(
-        ["labels", "gate", "AUROC", "table", "found at 10%", "wrong stopped", "right stopped"],
-        (
-            [
-                str(one.labels),
-                one.gate,
-                area(one.report.verifier.auroc),
-                area(one.report.baseline.auroc),
-                share(one.report.verifier.errors_found[10]),
-                percent(one.report.wrong_stopped.rate or 0),
-                percent(one.report.right_stopped.rate or 0),
-            ]
-            for one in detections
-        ),
+        ["", *(f"{one.labels} labels" for one in detections)],
+        [
+            ["gate", *(one.gate for one in detections)],
+            ["AUROC", *(area(one.verifier.auroc) for one in reports)],
+            ["AUROC of the table", *(area(one.baseline.auroc) for one in reports)],
+            ["found at 10% review", *(share(one.verifier.errors_found[10]) for one in reports)],
+            ["wrong stopped", *(share(one.wrong_stopped.estimate) for one in reports)],
+            ["right stopped", *(share(one.right_stopped.estimate) for one in reports)],
+        ],
     )

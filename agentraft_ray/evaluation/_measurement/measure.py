@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import missing_modules
@@ -53,7 +52,10 @@ async def measure_verifier(
         VerifierUnavailable: The verifier has failed on an output.
     """
     judge = as_verifier(verifier, "verifier")
-    given = read_cases(Path(cases)) if isinstance(cases, str | os.PathLike) else list(cases)
+    if isinstance(cases, str | os.PathLike):
+        given = await in_thread(read_cases, os.fspath(cases))
+    else:
+        given = list(cases)
     seen = await TrainedRows.read(None, [it for it in models_of(judge) if not it.is_classifier])
     unseen = [case for case in given if not await seen.includes(case.request.task)]
     if not unseen:

@@ -80,7 +80,7 @@ class OutputData(NamedTuple):
             check_labels("The remaining training data", remaining, MIN_TRAINING_GROUPS)
 
 
-def read_outputs(path: Path, max_rows: int = MAX_ROWS) -> list[LabelledOutput]:
+def read_outputs(path: Path | str, max_rows: int = MAX_ROWS) -> list[LabelledOutput]:
     """Return a sample of the outputs in a file. See `read_cases` for its format and the errors."""
     sampler = RowSampler[LabelledOutput](max_rows)
     for number, case in numbered_cases(path):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+import safetensors.numpy
 import torch
 import transformers
 from numpy.typing import ArrayLike, NDArray
@@ -21,6 +23,7 @@ from agentraft_ray.verifier._engine_settings import Mode
 from agentraft_ray.verifier.vllm._classifier import UNSEEN_BIAS
 from agentraft_ray.verifier.vllm._encoder import Encoder
 
+_CHECKPOINTS = 10
 _SERVED_TYPES = ("bert", "modernbert", "roberta", "xlm-roberta")  # the encoders of vLLM 0.32
 
 
@@ -34,8 +37,8 @@ class Layer(NamedTuple):
 def save_encoder(job: TrainingJob, auto_class: Any, labels: Sequence[str] = ()) -> Any:
     """Save the base model and its tokenizer in the job's folder, and return the model."""
     transformers.logging.disable_progress_bar()
-    with loading(job.model, "an encoder"):
-        config = transformers.AutoConfig.from_pretrained(job.model, trust_remote_code=False)
+    with loading(job.base, "an encoder"):
+        config = transformers.AutoConfig.from_pretrained(job.base_folder, trust_remote_code=False)
     if config.model_type not in _SERVED_TYPES:
         raise InvalidConfig(
             f"--model must be an encoder that vLLM serves ({', '.join(_SERVED_TYPES)}), got "
@@ -44,12 +47,14 @@ def save_encoder(job: TrainingJob, auto_class: Any, labels: Sequence[str] = ()) 
     if labels:
         config.id2label = dict(enumerate(labels))
         config.label2id = {label: at for at, label in enumerate(labels)}
-    with loading(job.model, "an encoder"):
+    with loading(job.base, "an encoder"):
         tokenizer = transformers.AutoTokenizer.from_pretrained(
-            job.model, model_input_names=["input_ids", "attention_mask"], trust_remote_code=False
+            job.base_folder,
+            model_input_names=["input_ids", "attention_mask"],
+            trust_remote_code=False,
         )
         model = auto_class.from_pretrained(
-            job.model,
+            job.base_folder,
             config=config,
             dtype=torch.float32,
             ignore_mismatched_sizes=True,
@@ -63,11 +68,20 @@ def save_encoder(job: TrainingJob, auto_class: Any, labels: Sequence[str] = ()) 
 def mean_vectors(job: TrainingJob, mode: Mode, inputs: Sequence[list[int]]) -> NDArray[np.float32]:
     """Return the saved encoder's vectors for token ids, with the shape (inputs, hidden size)."""
     encoder = Encoder(job.folder, mode, "cuda" if torch.cuda.is_available() else "cpu")
-    means = np.empty((len(inputs), encoder.hidden_size), np.float32)
+    means = np.zeros((len(inputs), encoder.hidden_size), np.float32)
     order = sorted(range(len(inputs)), key=lambda at: len(inputs[at]))  # Padding costs time.
     batches = [order[at : at + MAX_BATCH] for at in range(0, len(order), MAX_BATCH)]
-    for batch in with_progress("Encoding batches", batches):
+    checkpoints = job.destination.checkpoints(job.base.digest, mode, inputs)
+    file = job.folder.with_name("checkpoint") / "means.safetensors"
+    file.parent.mkdir()
+    if done := checkpoints.restore(file.parent):
+        means[:] = safetensors.numpy.load_file(file)["means"]
+    interval = math.ceil(len(batches) / _CHECKPOINTS)
+    for number, batch in enumerate(with_progress("Encoding batches", batches[done:]), done + 1):
         means[batch] = encoder.means([inputs[at] for at in batch]).cpu().numpy()
+        if number % interval == 0:
+            safetensors.numpy.save_file({"means": means}, file)
+            checkpoints.save(number, file.parent)
     return means
 
 

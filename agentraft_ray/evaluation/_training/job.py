@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
     LabelledOutput,
 )
+from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.verifier._addresses import ModelVersion
 from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._served_model import ServedModel
@@ -25,13 +26,16 @@ class TrainingJob:
     """The settings of one training run.
 
     Attributes:
-        model: The base model's folder or Hugging Face id.
+        base: The base model.
+        base_folder: Its files on this machine.
         folder: The place for the trained model, inside a temporary folder.
         trainer_options: A command line for the training library.
     """
 
-    model: str
+    base: ModelVersion
+    base_folder: Path
     folder: Path
+    destination: Destination
     max_prompt_tokens: int | None
     trainer_options: str
 
@@ -40,7 +44,7 @@ class TrainingJob:
         prompter = ServedModel(self.folder, None, {}).prompter()
         if prompter.form:
             raise InvalidConfig(
-                f"--model must be a general instruct model, got the published judge {self.model}. "
+                f"--model must be a general instruct model, got the published judge {self.base}. "
                 "Pass it to VLLMVerifier without training."
             )
         return replace(prompter, max_tokens=self.token_limit(prompter.max_tokens))
@@ -49,37 +53,10 @@ class TrainingJob:
         """Return the longest prompt for a model with this context, or raise InvalidConfig."""
         if (self.max_prompt_tokens or 0) > context_tokens:
             raise InvalidConfig(
-                f"--max-prompt-tokens must be at most {context_tokens} for {self.model}, got "
+                f"--max-prompt-tokens must be at most {context_tokens} for {self.base}, got "
                 f"{self.max_prompt_tokens}."
             )
         return self.max_prompt_tokens or context_tokens
-
-    def parse_options(self, classes: list[type], defaults: Mapping[str, object]) -> list[Any]:
-        """Return the library's settings: an instance of each of its dataclasses."""
-        import torch  # noqa: PLC0415 - optional dependency
-        import transformers  # noqa: PLC0415
-
-        has_gpu = torch.cuda.is_available()
-        parser = transformers.HfArgumentParser(classes, prog="--trainer-options", usage="%(prog)s")
-        parser.set_defaults(
-            output_dir=str(self.folder.with_name("trainer")),
-            warmup_steps=0.1,
-            logging_steps=0.1,
-            bf16=has_gpu and torch.cuda.is_bf16_supported(),
-            dataloader_pin_memory=has_gpu,
-            disable_tqdm=False,
-            save_strategy="no",
-            report_to="none",
-            **defaults,
-        )
-        try:
-            found = parser.parse_args_into_dataclasses(
-                shlex.split(self.trainer_options), look_for_args_file=False
-            )
-        except ValueError as error:
-            raise InvalidConfig(f"--trainer-options is invalid: {error}") from None
-        transformers.set_seed(found[0].seed)
-        return list(found)
 
 
 class Trained(NamedTuple):
@@ -136,12 +113,13 @@ def encode(
 
 
 @contextmanager
-def loading(model: str, kind: str) -> Iterator[None]:
+def loading(model: str | ModelVersion, kind: str) -> Iterator[None]:
     """Convert an error in loading the base model to InvalidConfig."""
     try:
         yield
     except Exception as error:  # The hub, templates and damaged files raise many types.
         reason = str(error).partition("\n")[0]
         raise InvalidConfig(
-            f"--model must be a folder or a Hugging Face id of {kind}, got {model!r}: {reason}"
+            f"--model must be a folder, a Hugging Face id or the URL of {kind}, got {model}: "
+            f"{reason}"
         ) from error

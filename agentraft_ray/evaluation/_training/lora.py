@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import datasets
+import msgspec
 import peft
 import torch
 import transformers
@@ -15,6 +18,7 @@ import trl
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import OutputData
+from agentraft_ray.evaluation._training.destination import Checkpoints
 from agentraft_ray.evaluation._training.job import (
     Stopwatch,
     Trained,
@@ -23,6 +27,8 @@ from agentraft_ray.evaluation._training.job import (
     loading,
 )
 from agentraft_ray.taxonomy import MAX_SCORE
+from agentraft_ray.verifier._addresses.folders import manifest_of
+from agentraft_ray.verifier._addresses.version import MANIFEST
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request
 
@@ -36,15 +42,19 @@ _DEFAULTS = {
     "gradient_accumulation_steps": 8,
     "completion_only_loss": True,
     "max_length": None,
+    "warmup_steps": 0.1,
+    "logging_steps": 0.1,
+    "save_steps": 0.05,
+    "save_total_limit": 1,
+    "disable_tqdm": False,
+    "report_to": "none",
 }
 
 
 def train(job: TrainingJob, data: OutputData) -> Trained:
     """Save an adapter, and score the test outputs with it."""
-    has_bfloat16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported()
-    defaults = _DEFAULTS | {"dtype": "bfloat16" if has_bfloat16 else "float32"}
-    arguments, config = job.parse_options([trl.SFTConfig, trl.ModelConfig], defaults)
-    tokenizer, model = _load(job.model, arguments, config)
+    arguments, config = _options(job)
+    tokenizer, model = _load(job, arguments, config)
     model.save_pretrained(job.folder)  # An adapter that vLLM cannot serve fails before training.
     prompter = job.prompter()
     encoded = encode(data.outputs, prompter, partial(prompt_tokens, tokenizer))
@@ -65,12 +75,75 @@ def train(job: TrainingJob, data: OutputData) -> Trained:
     ]
     dataset = datasets.Dataset.from_list(rows)
     trainer = trl.SFTTrainer(model, arguments, train_dataset=dataset, processing_class=tokenizer)
-    trainer.train(arguments.resume_from_checkpoint)
+    checkpoints = job.destination.checkpoints(job.base.digest, job.trainer_options, _DEFAULTS, rows)
+    trainer.add_callback(_Upload(checkpoints))
+    restored = job.folder.with_name("checkpoint")
+    trainer.train(str(restored) if checkpoints.restore(restored) else None)
     model.eval().save_pretrained(job.folder)
+    _name_base(job)
 
     stopwatch = Stopwatch()
     scores = [_score(model, windows, letters) for windows in with_progress("Testing", test)]
     return Trained(scores, stopwatch.per_verdict(len(test)), prompter.version, prompter.max_tokens)
+
+
+class _Upload(transformers.TrainerCallback):  # type: ignore[misc]
+    """A callback that copies each of the trainer's checkpoints to the destination."""
+
+    def __init__(self, checkpoints: Checkpoints) -> None:
+        self._checkpoints = checkpoints
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        step = state.global_step
+        self._checkpoints.save(step, Path(args.output_dir, f"checkpoint-{step}"))
+
+
+def _name_base(job: TrainingJob) -> None:
+    """Make the saved adapter name its base by an address that the serving nodes can read."""
+    base, address = job.base, job.base.address
+    if job.destination.is_remote and Path(address).is_absolute():
+        print(f"Other machines may lack {address}, so it is saved with the adapter.")
+        copy, address = job.folder / "base", f"{job.destination.url}/base"
+        for name in base.model_files:
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            (copy / name).symlink_to(job.base_folder / name)
+        (copy / MANIFEST).write_bytes(msgspec.json.encode(manifest_of(copy, base.model_files)))
+    config = peft.PeftConfig.from_pretrained(str(job.folder))
+    config.base_model_name_or_path, config.revision = address, base.revision or None
+    config.save_pretrained(str(job.folder))
+    (job.folder / "README.md").unlink(missing_ok=True)  # PEFT's blank card names the local folder.
+
+
+def _options(job: TrainingJob) -> tuple[Any, Any]:
+    """Return TRL's settings for the trainer and for the model."""
+    has_gpu = torch.cuda.is_available()
+    # An older GPU, such as the T4, only emulates bfloat16.
+    has_bfloat16 = has_gpu and torch.cuda.is_bf16_supported(including_emulation=False)
+    half = "bfloat16" if has_bfloat16 else "float16"
+    parser = transformers.HfArgumentParser(
+        [trl.SFTConfig, trl.ModelConfig], prog="--trainer-options", usage="%(prog)s"
+    )
+    parser.set_defaults(
+        output_dir=str(job.folder.with_name("trainer")),
+        dtype=half if has_gpu else "float32",
+        bf16=has_bfloat16,
+        fp16=has_gpu and not has_bfloat16,
+        dataloader_pin_memory=has_gpu,
+        **_DEFAULTS,
+    )
+    try:
+        arguments, config = parser.parse_args_into_dataclasses(
+            shlex.split(job.trainer_options), look_for_args_file=False
+        )
+    except (ValueError, SystemExit) as error:  # The parser has printed the reason for an exit.
+        raise InvalidConfig(f"--trainer-options is invalid: {error}") from None
+    if arguments.resume_from_checkpoint or arguments.trust_remote_code:
+        raise InvalidConfig(
+            "--trainer-options must not have --resume_from_checkpoint or --trust_remote_code. "
+            "A repeated command resumes by itself, and a model's own code never runs."
+        )
+    transformers.set_seed(arguments.seed)
+    return arguments, config
 
 
 def prompt_tokens(tokenizer: Any, text: str) -> list[int]:
@@ -82,13 +155,13 @@ def prompt_tokens(tokenizer: Any, text: str) -> list[int]:
     return list(encoded["input_ids"])
 
 
-def _load(name: str, arguments: Any, config: Any) -> tuple[Any, Any]:
+def _load(job: TrainingJob, arguments: Any, config: Any) -> tuple[Any, Any]:
     if config.model_name_or_path or config.model_revision or arguments.chat_template_path:
         raise InvalidConfig(
             "--trainer-options must not change the base model or its chat template, because vLLM "
             "would serve the original. Pass a folder as --model."
         )
-    trust = {"trust_remote_code": arguments.trust_remote_code}
+    name, trust = str(job.base_folder), {"trust_remote_code": False}
     options = {
         "dtype": config.dtype,
         "attn_implementation": config.attn_implementation,
@@ -96,7 +169,7 @@ def _load(name: str, arguments: Any, config: Any) -> tuple[Any, Any]:
         "device_map": {"": arguments.device},
     }
     given = {key: value for key, value in options.items() if value is not None}
-    with loading(name, "an instruct model"):
+    with loading(job.base, "an instruct model"):
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, **trust)
         prompt_tokens(tokenizer, "")  # This needs a chat template with a system role.
         model = transformers.AutoModelForCausalLM.from_pretrained(

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray.errors import InvalidConfig
 
 Method = Literal["classifier", "head", "lora"]
@@ -27,10 +26,10 @@ _MIN_PROMPT_TOKENS = 128
 class Settings:
     """The arguments of `train_verifier`. Raises InvalidConfig if one is invalid."""
 
-    out: Path
+    out: str
     batches: Sequence[str] = ()
-    files: Sequence[Path] = ()
-    test: Path | None = None
+    files: Sequence[str | Path] = ()
+    test: str | Path | None = None
     step: str | None = None
     field: str | None = None
     inputs: Sequence[str] = ()
@@ -43,12 +42,6 @@ class Settings:
     force: bool = False
 
     def __post_init__(self) -> None:
-        out = self.out
-        if out.exists() and (not out.is_dir() or any(out.iterdir())):
-            raise InvalidConfig(
-                f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
-            )
-        require_permanent("--out", out)
         if self.method not in (None, *BASE_MODELS):
             raise InvalidConfig(
                 f"--method must be one of {', '.join(BASE_MODELS)}, got {self.method!r}."
@@ -64,8 +57,3 @@ class Settings:
                 f"--max-prompt-tokens must be at least {_MIN_PROMPT_TOKENS}, got "
                 f"{self.max_prompt_tokens}."
             )
-
-    def base(self, method: Method) -> str:
-        """Return the base model. A folder is made absolute, because an adapter refers to it."""
-        name = self.model or BASE_MODELS[method]
-        return str(path.resolve()) if (path := Path(name).expanduser()).is_dir() else name

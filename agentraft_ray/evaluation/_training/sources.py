@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.classes import are_classes
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.client._client import Client
@@ -57,7 +58,9 @@ class TrainingSources:
 
 async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSources:
     """Read the files and batches, or else the reviews of all finished runs."""
-    outputs = [one for path in settings.files for one in read_outputs(path, settings.max_rows)]
+    outputs: list[LabelledOutput] = []
+    for path in settings.files:
+        outputs += await in_thread(read_outputs, path, settings.max_rows)
     if not settings.files and not settings.batches:
         async with store.connect() as client:
             outputs = await reviewed_outputs(client)
@@ -75,7 +78,8 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
                 outputs += await sample.class_outputs(step.name)
             else:
                 pipeline = await store.pipeline_of(client, sample.table.name)
-                outputs += of_step(await sample.labelled_outputs(pipeline), settings.step)
+                rows = sample if settings.trust_verifiers else sample.seen_by_humans()
+                outputs += of_step(await rows.labelled_outputs(pipeline), settings.step)
     if method == "head" and settings.method is None:
         _suggest_classifier(outputs, list(class_fields))
     return TrainingSources(method, outputs, class_fields, steps[-1].placeholders)

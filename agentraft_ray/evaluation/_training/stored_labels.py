@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from agentraft_ray._protocol.impact import BY_HUMAN
+from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
@@ -82,6 +82,15 @@ class BatchSample:
         finally:
             bar.erase()
         return cls(client, table, sampler.rows(f"batch {name!r}"), head.settings.id_column)
+
+    def seen_by_humans(self) -> BatchSample:
+        """Return the sample without the unlabelled rows whose first output has simply passed."""
+        rows = [
+            (row, is_sampled)
+            for row, is_sampled in self.rows
+            if row.is_labelled or row.is_reviewed or row.entry.accepted not in (AT_ONCE, AGREED)
+        ]
+        return replace(self, rows=rows)
 
     async def step(self, name: str | None) -> StepSpec:
         """Return the named step, or else the audited or last step, as its latest rows ran it."""

@@ -29,8 +29,9 @@ from agentraft_ray.evaluation._training.dataset import (
     has_labels,
     row_keys,
 )
-from agentraft_ray.evaluation._training.job import Trained, TrainingJob
-from agentraft_ray.evaluation._training.settings import MAX_ROWS, Method, Settings
+from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.evaluation._training.job import Trained, TrainingJob, loading
+from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Method, Settings
 from agentraft_ray.evaluation._training.sources import (
     StoreAccess,
     TrainingSources,
@@ -39,7 +40,7 @@ from agentraft_ray.evaluation._training.sources import (
 )
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
 from agentraft_ray.taxonomy import MAX_SCORE
-from agentraft_ray.verifier._addresses import publish
+from agentraft_ray.verifier._addresses import resolve
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
 __all__ = ["TrainingResult", "train", "train_verifier"]
@@ -128,10 +129,11 @@ async def train_verifier(
         step = Step("sort", prompt, verifier=TrainedVerifier("models/intents"))
 
     Args:
-        out: The folder to create.
+        out: A new folder, or the URL of an object store. It also holds the checkpoints, from which
+            an interrupted call resumes if it is repeated on the same data.
         batch: The names of batches, whose outputs, audits, known answers and reviews are used.
-        files: JSONL files in the format of `read_cases`. Without files and batches, the data are
-            the reviews of all finished runs.
+        files: The paths or URLs of files in the format of `read_cases`. Without files and batches,
+            the data are the reviews of all finished runs.
         client: The client or coordinator of the store. Defaults to ``Client()``.
         step: The step to verify. For a classifier, it defaults to the audited or the last step.
         field: The field of a record that holds the class, such as ``order.kind``.
@@ -140,7 +142,7 @@ async def train_verifier(
         method: "classifier" predicts the class from the inputs, and is the default for a `Literal`,
             an enum or a bool. "head" tells right from wrong outputs, and is the default otherwise.
             "lora" fine-tunes an instruct model.
-        model: The base model's folder or Hugging Face id. Each method has a default.
+        model: The base model's folder, Hugging Face id or URL. Each method has a default.
         test: A file whose labels measure the model, in place of the labels of the training data.
         max_rows: The size of the random sample of each batch or file. Up to as many labelled rows
             and reviewed rows are added.
@@ -158,10 +160,10 @@ async def train_verifier(
         MissingExtra: The extra `train`, or `lora` for that method, is not installed.
     """
     settings = Settings(
-        out=Path(out),
+        out=os.fspath(out),
         batches=_listed(batch),
-        files=[Path(name) for name in _listed(files)],
-        test=None if test is None else Path(test),
+        files=_listed(files),
+        test=None if test is None else os.fspath(test),
         step=step,
         field=field,
         inputs=_listed(inputs),
@@ -196,29 +198,52 @@ def _listed(names: _Path | Sequence[_Path]) -> list[str]:
 
 async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
     """Run `train_verifier` with these settings."""
+    destination = Destination(settings.out)
+    await in_thread(destination.check)
     sources = await read_sources(settings, store)
     data: ClassData | OutputData = await in_thread(training_data, sources, settings)
-    method, out = sources.method, settings.out.resolve()
+    method = sources.method
     require_extra("Training a verifier", "lora" if method == "lora" else "train")
-    print(f"Training on {settings.base(method)} with the method {method} ...", flush=True)
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".training-", dir=out.parent) as temporary:
-        job = TrainingJob(
-            settings.base(method),
-            Path(temporary, "model"),
-            settings.max_prompt_tokens,
-            settings.trainer_options,
-        )
+    async with _job(settings, method, destination) as job:
         trained: Trained = await in_thread(_fit, method, job, data)
         result = await _measured(sources, data, trained)
         if result.objection and not settings.force:
+            if method != "lora":  # An adapter's checkpoint lets --force save it without training.
+                await in_thread(destination.delete_checkpoints)
             return result
         _write_record(job, data.outputs, trained, result)
         if batches_of(data.outputs):
             async with store.connect() as client:
                 await mark_trained(client, data.outputs)
-        await in_thread(publish, job.folder, out)
-    return replace(result, address=str(settings.out))
+        await in_thread(destination.finish, job.folder)
+    return replace(result, address=settings.out)
+
+
+@asynccontextmanager
+async def _job(
+    settings: Settings, method: Method, destination: Destination
+) -> AsyncIterator[TrainingJob]:
+    """Yield a job with a reserved destination, a downloaded base model and a temporary folder."""
+    name = settings.model or BASE_MODELS[method]
+    await in_thread(destination.start)
+    print(f"Training on {name} with the method {method} ...", flush=True)
+    try:
+        with loading(name, "a model"):
+            base = await in_thread(resolve, name)
+            base_folder = await in_thread(base.directory)
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
+            yield TrainingJob(
+                base=base,
+                base_folder=base_folder,
+                folder=Path(temporary, "model"),
+                destination=destination,
+                max_prompt_tokens=settings.max_prompt_tokens,
+                trainer_options=settings.trainer_options,
+            )
+    except InvalidConfig:
+        await in_thread(destination.release)
+        raise
+    await in_thread(destination.release)
 
 
 def _fit(method: Method, job: TrainingJob, data: ClassData | OutputData) -> Trained:
@@ -296,7 +321,7 @@ def _write_record(
 ) -> None:
     record: dict[str, object] = {
         "method": result.method,
-        "base": job.model,
+        "base": job.base.address,
         "trainer_options": job.trainer_options,
         "results": str(result.report or _NOT_MEASURED).splitlines(),
         "forced": result.objection or False,

@@ -24,9 +24,16 @@ from agentraft_ray.verifier._addresses.version import (
     is_model_file,
 )
 
-__all__ = ["StoredVersion", "cached_directory", "check_unused", "open_store", "publish"]
+__all__ = [
+    "UNFINISHED",
+    "StoredVersion",
+    "cached_directory",
+    "check_unused",
+    "open_store",
+    "publish",
+]
 
-_UNFINISHED = msgspec.json.encode(Manifest())
+UNFINISHED = msgspec.json.encode(Manifest())
 
 
 def open_store(address: str | os.PathLike[str]) -> Location | ObjectPrefix:
@@ -70,7 +77,7 @@ class StoredVersion(ModelVersion):
 
     def _download(self, folder: Path) -> None:
         copy = open_location(folder)
-        copy.write(MANIFEST, _UNFINISHED)
+        copy.write(MANIFEST, UNFINISHED)
         for name in self.model_files:
             (folder / name).parent.mkdir(exist_ok=True)
             self._store.download(name, folder / name)
@@ -118,7 +125,7 @@ def check_unused(address: str | os.PathLike[str]) -> None:
     store = open_store(address)
     with accessing(store.url):
         names = [file.name for file in store.files()]
-        is_unfinished = MANIFEST in names and store.read(MANIFEST) == _UNFINISHED
+        is_unfinished = MANIFEST in names and store.read(MANIFEST) == UNFINISHED
     if any(map(is_model_file, names)) and not is_unfinished:
         raise InvalidConfig(
             f"{store.url} already contains a model, which runs may be using. Choose a new address."
@@ -143,7 +150,7 @@ def publish(folder: Path, address: str | os.PathLike[str]) -> None:
     with accessing(store.url, "written"):
         names = [file.name for file in open_location(folder).files() if file.name != MANIFEST]
         manifest = manifest_of(folder, names)
-        store.write(MANIFEST, _UNFINISHED)
+        store.write(MANIFEST, UNFINISHED)
         for file in store.files():
             if is_model_file(file.name):  # An interrupted call has left it.
                 store.delete(file.name)

@@ -232,7 +232,7 @@ def label_named(name: ErrorType | str) -> ErrorType:
 
 
 def read_cases(path: Path | str) -> list[LabelledCase]:
-    """Read the labelled lines of a JSONL file, which may be compressed with gzip.
+    """Read the labelled lines of a JSONL file, which may be gzipped or in an object store.
 
     A line has an ``output``, its ``inputs``, and one of ``wrong`` (true or false), ``label`` (an
     error type) and ``answer`` (the correct output). Lines without any of these three are skipped.
@@ -242,7 +242,7 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
         OSError: The file cannot be read.
     """
     cases, has_unlabelled = [], False
-    for _, case in numbered_cases(Path(path)):
+    for _, case in numbered_cases(path):
         if case.origin == UNLABELLED:
             has_unlabelled = True
         else:
@@ -252,7 +252,7 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
     return cases
 
 
-def numbered_cases(path: Path) -> Iterator[tuple[int, LabelledCase]]:
+def numbered_cases(path: Path | str) -> Iterator[tuple[int, LabelledCase]]:
     """Yield the number and case of each line, including the lines without labels."""
     for number, line in numbered_lines(path):
         try:

@@ -14,7 +14,8 @@ from agentraft_ray.verifier.vllm._prompts import output_start
 
 __all__ = ["Encoder"]
 
-_MAX_PASS_TOKENS = 2_048  # This bounds the memory of one pass, and the time spent on padding.
+_MAX_PASS_TOKENS = 2_048  # This bounds the memory of one pass.
+_MAX_PADDING_TOKENS = 32  # On a CPU, a further pass costs about as much as these tokens.
 
 
 class Encoder:
@@ -68,7 +69,9 @@ def _passes(inputs: Sequence[list[int]]) -> Iterator[list[int]]:
     """Yield the positions of inputs with similar lengths."""
     positions: list[int] = []
     for at in sorted(range(len(inputs)), key=lambda at: len(inputs[at])):
-        if positions and (len(positions) + 1) * len(inputs[at]) > _MAX_PASS_TOKENS:
+        padding = sum(len(inputs[at]) - len(inputs[other]) for other in positions)
+        is_full = (len(positions) + 1) * len(inputs[at]) > _MAX_PASS_TOKENS
+        if positions and (is_full or padding > _MAX_PADDING_TOKENS):
             yield positions
             positions = []
         positions.append(at)

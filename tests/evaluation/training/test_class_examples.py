@@ -35,7 +35,7 @@ async def data_of(coordinator: Any = None, **options: Any) -> ClassData:
     async def no_pipeline(*_: object) -> None:
         return None
 
-    settings = Settings(out=Path("unused"), batches=["b"] if coordinator else (), **options)
+    settings = Settings(out="unused", batches=["b"] if coordinator else (), **options)
     store = StoreAccess(lambda: nullcontext(coordinator.client), no_pipeline)
     data = training_data(await read_sources(settings, store), settings)
     assert isinstance(data, ClassData)
@@ -129,7 +129,7 @@ async def test_reviews_only_train_and_a_later_audit_tests_the_models_output(vote
         await batch.run()
         runs = [row.run_id for row in await batch.rows()]
         await shop.client.accept(runs[0], "sort", truth(0))
-        await shop.client.accept(runs[1], "sort")
+        await shop.client.accept(runs[1], "sort", note="It is right.")
         await batch.run()
         await shop.correct(runs[5], truth(5))
         examples = (await data_of(shop)).examples

@@ -70,7 +70,7 @@ def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFi
         )
         == 2
     )
-    assert "--model must be a folder or a Hugging Face id" in capsys.readouterr().err
+    assert "--model must be a folder, a Hugging Face id" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

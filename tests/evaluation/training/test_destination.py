@@ -1,0 +1,57 @@
+"""The checkpoints of a training run, in a folder and in S3."""
+
+from __future__ import annotations
+
+import gzip
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray._util.locations import open_location
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.verifier import VLLMVerifier, read_cases
+from tests.evaluation.training.tickets import tickets, write_lines
+from tests.verifier.vllm.test_served_models import model
+
+
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.slow)])
+def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return request.getfixturevalue("s3") if request.param == "s3" else str(tmp_path / "out")
+
+
+def started(address: str) -> Destination:
+    (destination := Destination(address)).start()
+    return destination
+
+
+def test_only_a_complete_checkpoint_of_the_same_data_resumes(address: str, tmp_path: Path) -> None:
+    checkpoints, state = started(address).checkpoints("data"), tmp_path / "saved" / "state"
+    state.parent.mkdir()
+    for number in (9, 10):
+        state.write_text(f"step {number}")
+        checkpoints.save(number, state.parent)
+    checkpoints.destination.store.write(f"{checkpoints.folder}000000011/state", b"interrupted")
+    with pytest.raises(InvalidConfig, match="not been saved completely"):
+        VLLMVerifier(address)
+
+    assert started(address).checkpoints("data").restore(tmp_path / "restored") == 10
+    assert (tmp_path / "restored" / "state").read_text() == "step 10"
+    assert started(address).checkpoints("other data").restore(tmp_path / "other") == 0
+
+
+def test_finished_model_has_no_checkpoints_and_is_kept(address: str, tmp_path: Path) -> None:
+    destination, folder = started(address), model(tmp_path / "model")
+    destination.checkpoints("data").save(1, folder)
+    destination.finish(folder)
+    destination.release()
+    with pytest.raises(InvalidConfig, match="--out must be a new or empty"):
+        started(address)
+    assert VLLMVerifier(address).engines()[0].digest == VLLMVerifier(folder).engines()[0].digest
+    assert destination.names("checkpoints") == []
+
+
+def test_labels_are_read_from_an_address(address: str, tmp_path: Path) -> None:
+    data = write_lines(tmp_path / "labels", tickets(5, labelled=5)).read_bytes()
+    open_location(address).write("labels.jsonl.gz", gzip.compress(data))
+    assert len(read_cases(f"{address}/labels.jsonl.gz")) == 5
