@@ -175,6 +175,7 @@ class Node:
         self.loop = world.new_loop()
         self.loop.skew_s = self._skew_s
         self.is_up, self.was_frozen = True, False
+        self._temporary_owners: set[str] = set()
         self._pipelines: dict[bytes, HostedPipeline] = {}
         self._breakers, self._rules = SimulatedBreakers(self), SimulatedRules(self)
         store = cast("RunStore", Connection(world, self.loop, self._appending, self._appended))
@@ -353,7 +354,10 @@ class Node:
 
     def _appending(self, entries: Sequence[AppendEntry]) -> None:
         for entry in entries if self.loop.is_alive else ():
-            if entry.token.owner != self.manager.owner.id:
+            # To stop a child run without an owner, a process claims it under a temporary lease.
+            if entry.claim is not None and entry.token.owner.startswith("client-"):
+                self._temporary_owners.add(entry.token.owner)
+            if entry.token.owner not in (self.manager.owner.id, *self._temporary_owners):
                 self.world.fail(
                     Violation(
                         "invariant 3: an owner uses its own token",
