@@ -27,14 +27,7 @@ T = TypeVar("T")
 GPU_ONLY_LABEL = "agentraft.io/gpu-only"
 """Nodes with the value "true" get no actor that could run elsewhere, so that they can end early."""
 
-_PLACEMENTS = (
-    "accelerator_type",
-    "label_selector",
-    "node_id",
-    "num_gpus",
-    "resources",
-    "scheduling_strategy",
-)
+_PLACEMENTS = ("accelerator_type", "label_selector", "node_id", "num_gpus", "resources")
 
 
 class RayPlatform:
@@ -49,7 +42,8 @@ class RayPlatform:
 
     async def create(self, name: str, role: str, options: Mapping[str, Any]) -> None:
         """Request an actor, or adopt the actor that has its name."""
-        if not any(map(options.get, _PLACEMENTS)):
+        is_pinned = not isinstance(options.get("scheduling_strategy", ""), str)
+        if not is_pinned and not any(map(options.get, _PLACEMENTS)):
             options = {**options, "label_selector": {GPU_ONLY_LABEL: "!true"}}
         resources = {**options.get("resources", {}), **self._resources}
         options = {**options, **self._lifetime, "resources": resources, "get_if_exists": True}
