@@ -12,11 +12,13 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 MAX_BATCH = 16
-_LINGER_S = 0.02  # How long a request waits for others while an earlier batch is running.
+_LINGER_S = 0.1  # The longest time that a request waits for others.
 
 
 class Batcher(Generic[T, R]):
     """A sender of batches. Use an instance from one event loop only.
+
+    A request waits only while an earlier batch is running, so batches grow with the load.
 
     Args:
         send: Returns one result for each request of a batch. All requests receive its exception.
@@ -36,8 +38,7 @@ class Batcher(Generic[T, R]):
         if len(self._waiting) >= MAX_BATCH:
             self._flush()
         elif self._timer is None:
-            is_busy = any(not batch.done() for batch in self._batches)
-            self._timer = loop.call_later(_LINGER_S if is_busy else 0, self._flush)
+            self._timer = loop.call_later(_LINGER_S if self._batches else 0, self._flush)
         return future
 
     async def map(self, requests: Sequence[T]) -> list[R]:
@@ -57,9 +58,14 @@ class Batcher(Generic[T, R]):
         if batch:
             task = asyncio.create_task(self._deliver(batch))
             self._batches.add(task)
-            task.add_done_callback(self._batches.discard)
+            task.add_done_callback(self._end)
             ended = asyncio.gather(*(future for _, future in batch), return_exceptions=True)
             ended.add_done_callback(lambda _: task.cancel())
+
+    def _end(self, batch: asyncio.Task[None]) -> None:
+        self._batches.discard(batch)
+        if not self._batches:
+            self._flush()
 
     async def _deliver(self, batch: list[tuple[T, asyncio.Future[R]]]) -> None:
         try:

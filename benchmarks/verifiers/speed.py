@@ -13,6 +13,7 @@ from typing import NoReturn
 import click
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier import VLLMVerifier
 from benchmarks.environments import ROOT, VLLM, python_of
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
@@ -55,16 +56,37 @@ def hosted(providers: Sequence[str], in_flight: Sequence[int], seconds: float) -
     return Results({"loads": loads})
 
 
-@benchmark(quick={"seconds": 0.5})
+@benchmark(quick={"seconds": 0.5, "rows": 32, "repetitions": 1})
 @click.option("--model", help="The name or folder of the model to serve.")
 @_in_flight
 @options.seconds(default=3)
-def served(model: str | None, in_flight: Sequence[int], seconds: float) -> Results:
-    """Measure the speed of a self-hosted model. Needs vLLM, or `make vllm-env`."""
+@click.option("--rows", type=options.COUNT, default=256, help="The rows of a batch, for a head.")
+@options.repetitions(default=3)
+@options.against()
+def served(
+    model: str | None,
+    in_flight: Sequence[int],
+    seconds: float,
+    rows: int,
+    repetitions: int,
+    against: str | None,
+) -> Results:
+    """Measure the speed of a self-hosted model. Needs vLLM, or `make vllm-env`.
+
+    For a trained head, measure the CPU time and requests of vLLM's API process for each verdict.
+    """
     if importlib.util.find_spec("vllm") is None:
         _rerun_with_vllm()
+    from benchmarks.verifiers.head_costs import head_costs  # noqa: PLC0415 - needs Ray
     from benchmarks.verifiers.served import served_loads  # noqa: PLC0415 - needs vLLM
 
+    (settings,) = VLLMVerifier(model).engines()
+    if settings.mode == "head":
+        return head_costs(settings.model, against, rows, repetitions)
+    if against or settings.mode != "classify":
+        raise InvalidConfig(
+            "--model must be a trained head or, without --against, a sequence classifier."
+        )
     loads = list(_with_progress(served_loads(model, in_flight, seconds)))
     description = "The bare engine receives all texts in one batch."
     print(text_of("A self-hosted model, served by vLLM", description, loads))
