@@ -6,10 +6,10 @@ The list of providers is in `registry.py`.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
@@ -24,12 +24,10 @@ from agentraft_ray._providers.responses import (
 from agentraft_ray._util.model_errors import SHARED_CONTEXT_FULL
 from agentraft_ray._util.outages import http_response_of, model_fault, outage_of, requested_delay_s
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-
-if TYPE_CHECKING:
-    from agentraft_ray._providers.attachments import Content
 
 __all__ = [
     "MAY_BE_BILLED",
@@ -101,7 +99,7 @@ class ChatClient(Protocol):
         config: ProviderConfig,
         traits: ModelTraits,
         system: str,
-        user: Content,
+        user: str | Sequence[str | Attachment],
         timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one request, and raise an exception if it fails."""

@@ -257,13 +257,13 @@ def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
     if kind == "generate" and architecture.endswith(("Classification", "Model")):
         raise InvalidConfig(
             f"{source} must be a model that generates text, got {architecture}. "
-            "Use an instruct model or, for a verifier, mode='classify'."
+            "Use mode='classify' for a verifier, or choose an instruct model."
         )
     if _tokenizer_file(source) == "tokenizer.json":
         source.json("tokenizer.json")
     if kind == "generate" and not _has_chat_template(source):
         raise InvalidConfig(
-            f"{source} has no chat template. llm() and mode='generate' require an instruct model."
+            f"{source} has no chat template. Generating text requires an instruct model."
         )
     labels = LABELS if kind == "generate" else _head_labels(source, config)
     labels = _error_labels(source, labels) if kind in ("classify", "head") else labels

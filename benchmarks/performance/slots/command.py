@@ -21,7 +21,6 @@ from agentraft_ray.verifier.vllm import EngineOptions
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
-from benchmarks.harness.terminal import table
 from benchmarks.performance.slots import server
 
 _MIN_BUSY = 160
@@ -54,8 +53,7 @@ def main(role: str | None, route: str | None, rows: int, call_s: float) -> Resul
                 if (status := batch.status()).succeeded != rows:
                     raise RuntimeError(f"Every row of {name} must succeed, got {status}.")
             busy[name] = _busy_slots(folder, call_s)
-    cells = [(name, f"{slots:.0f}") for name, slots in busy.items()]
-    print(table(("", f"busy slots of {server.SLOTS}"), cells))
+            print(f"{name}: {busy[name]:.0f} of {server.SLOTS} slots busy", flush=True)
     shortfalls = [
         f"{name} kept {slots:.0f} slots busy" for name, slots in busy.items() if slots < _MIN_BUSY
     ]
