@@ -26,6 +26,7 @@ from agentraft_ray.checkpoint.embedded import find_server
 from tests import fake_vllm
 from tests.checkpoint.servers import running
 from tests.lean_ray import lean_ray
+from tests.ports import free_port
 from tests.ray.conftest import running_ray
 from tests.s3_server import BUCKET
 
@@ -79,6 +80,7 @@ class UnequalCluster:
                 num_gpus=gpus,
                 resources=resources,
                 labels={GPU_ONLY_LABEL: "true"},
+                dashboard_agent_listen_port=free_port(),
                 **_NODE,
             )
         self.gpu_nodes[node] = home
@@ -112,15 +114,16 @@ def _caches(home: Path) -> dict[str, str]:
 
 @contextlib.contextmanager
 def unequal_cluster(
-    s3_variables: dict[str, str], *, is_scripted: bool, keeps: tuple[str, ...] = ()
+    s3_variables: dict[str, str], *, is_scripted: bool, takes_jobs: bool = False
 ) -> Iterator[UnequalCluster]:
     """Start a head, a CPU worker, one GPU node and a store, which `Cluster.launch()` then uses.
 
     Args:
         s3_variables: The value of the fixture `s3_server`.
         is_scripted: Whether the package `vllm` of the GPU nodes is `tests.fake_vllm`.
-        keeps: Further helpers of Ray. See `lean_ray`.
+        takes_jobs: Whether ``ray job submit`` works, which costs several processes.
     """
+    keeps = ("dashboard", "dashboard_agent") if takes_jobs else ()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         place, variables = Path(folder), lean_ray("runtime_env_agent", *keeps)
         (place / "cpu-image").mkdir()
@@ -140,12 +143,26 @@ def unequal_cluster(
             "AGENTRAFT_VERIFIER_PROVIDER": "none",  # AWS credentials would select Bedrock.
             "RAY_health_check_period_ms": "500",
             "RAY_worker_niceness": "0",
+            "RAY_enable_metrics_collection": "0",
         }
+        head: dict[str, Any] = {"num_cpus": 0}
+        if takes_jobs:
+            head |= {
+                "include_dashboard": True,
+                "dashboard_host": "127.0.0.1",
+                "dashboard_port": free_port(),
+                "dashboard_agent_listen_port": free_port(),
+            }
+            # Otherwise a job replaces 127.0.0.1 with a public address.
+            variables["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+            variables["RAY_API_SERVER_ADDRESS"] = f"http://127.0.0.1:{head['dashboard_port']}"
         with (
             running(find_server().path) as store,
-            running_ray(variables | {"AGENTRAFT_STORE": store.url}, num_cpus=0) as nodes,
+            running_ray(variables | {"AGENTRAFT_STORE": store.url}, **head) as nodes,
         ):
-            with mock.patch.dict(os.environ, _caches(place / "cpu")):
+            with mock.patch.dict(
+                os.environ, _caches(place / "cpu"), LEAN_RAY_KEEPS="runtime_env_agent"
+            ):
                 nodes.add_node(num_cpus=4, **_NODE)
             cluster = UnequalCluster(nodes, place, gpu_path)
             cluster.add_gpu_node()

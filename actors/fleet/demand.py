@@ -21,6 +21,7 @@ RENEWAL_S = 30.0
 
 _RETURN_S = 90.0  # Longer than the longest pause of a run that waits for an outage to end.
 _RETIRED_S = 5.0  # Verdicts that started with a replaced version may still send requests.
+_FLEET = "fleet"  # The user of the leases that no process has requested.
 
 
 @dataclass
@@ -86,6 +87,12 @@ class Demand:
         """Keep a number of replicas, whether or not they receive requests."""
         self._leases[user, engine] = _Lease(until_s, replicas=replicas)
         self._limit = None  # A rollback needs the server that it has just replaced.
+
+    def prolong(self, now_s: float) -> None:
+        """Restart the idle time of a server that has users and is not being replaced."""
+        if self._limit is None and now_s >= self._retired_until_s:
+            for _, engine in list(self._leases):
+                self._leases[_FLEET, engine] = _Lease(now_s + self._idle_s)
 
     def limit(self, replicas: int, until_s: float) -> None:
         """Allow at most this number of replicas for a while."""

@@ -194,6 +194,7 @@ class FleetManager:
             kept = self._table.kept
             for engine in kept:
                 self._model(engine)
+            self._keep_during_starts()
             for key, model in list(self._models.items()):
                 model.demand.kept = [engine for engine in kept if engine.key == key]
                 await self._track(model, found.get(key))
@@ -205,6 +206,20 @@ class FleetManager:
             if time.monotonic() - self._started_at_s > max(RENEWAL_S, self._settings.idle_s):
                 for key in found.keys() - self._models.keys():
                     await runtime_threads.run(serving.delete, self._registry, key)
+
+    def _keep_during_starts(self) -> None:
+        """Keep the other models while runs wait for a start, unless a replica needs a GPU.
+
+        Those runs may need them next. If a start takes longer than the idle time, a generator and
+        its verifier would otherwise stop and start in turns.
+        """
+        models = self._models.values()
+        if any("waiting" in self._replica_states(model) for model in models):
+            return
+        awaited = [model for model in models if model.demand.return_s]
+        for model in models:
+            if any(other is not model for other in awaited):
+                model.demand.prolong(time.monotonic())
 
     def _observe(self) -> dict[str, Application]:
         self._table = self._registry.read(self._table)

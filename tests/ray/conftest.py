@@ -8,7 +8,7 @@ import signal
 import tempfile
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -112,10 +112,10 @@ def running_ray(variables: dict[str, str], **resources: Any) -> Iterator[Any]:
             "object_store_memory": 100_000_000,
             **resources,
         }
-        # Do not start the dashboard.
-        with mock.patch.object(
+        no_dashboard = mock.patch.object(
             Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")
-        ):
+        )
+        with nullcontext() if head.get("include_dashboard") else no_dashboard:
             found = Nodes(
                 initialize_head=True,
                 head_node_args={"include_log_monitor": False, "no_monitor": True, **head},
