@@ -75,6 +75,7 @@ from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._engine_settings import is_not_ready
 from agentraft_ray.verifier.base import Spending, VerifyInput, attributed, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
@@ -818,7 +819,8 @@ def _shows_overload(event: AnyEvent) -> bool:
             event.outage is not None and event.outage.kind in OVERLOADS
         )
     if type(event) is VerdictReturned and event.result is not None:
-        return event.result.failure is not None and event.result.failure.kind in OVERLOADS
+        failure = event.result.failure
+        return failure is not None and failure.kind in OVERLOADS and not is_not_ready(failure)
     return False
 
 

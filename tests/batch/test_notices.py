@@ -9,15 +9,17 @@ import httpx
 import openai
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task
+from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, Verifier
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.verifier._engine_settings import not_ready
 from tests.engine.test_manager_losses import until
 from tests.engine.test_unloading import wrapped
 
 pytestmark = pytest.mark.slow
 
 
-async def status_at_last_row(work: Any, rows: int, **settings: Any) -> Any:
+async def status_at_last_row(work: Any, rows: int, verifier: Any = None, **settings: Any) -> Any:
     seen = []
 
     async def step(ctx: StepContext) -> str:
@@ -26,7 +28,7 @@ async def status_at_last_row(work: Any, rows: int, **settings: Any) -> Any:
             seen.append(await batch.status())
         return "The row is done."
 
-    async with wrapped(Pipeline([step])) as coordinator:
+    async with wrapped(Pipeline([Step("step", step, verifier=verifier)])) as coordinator:
         batch = coordinator.batch(
             [{"n": n} for n in range(rows)], name="b", goal="Go", **settings
         ).aio
@@ -55,6 +57,24 @@ async def test_refusal_lowers_the_limit(retried_by: str) -> None:
 
         status = await status_at_last_row(work, 8, max_concurrency=2)
     assert (status.concurrency, status.bottleneck) == (1, "overload")
+
+
+@pytest.mark.parametrize(
+    ("failure", "bottleneck"),
+    [
+        (VerifierFault(FaultKind.BUSY, "the queue is full", "vllm"), "overload"),
+        (not_ready("the server is starting"), "max_concurrency"),
+    ],
+)
+async def test_start_of_a_verifier_is_no_overload(failure: VerifierFault, bottleneck: str) -> None:
+    verdicts = iter([VerificationResult.fault(failure.message, failure=failure)])
+
+    class Judge(Verifier):
+        async def verify(self, request: Any) -> VerificationResult:
+            return next(verdicts, VerificationResult.ok())
+
+    status = await status_at_last_row(lambda _: asyncio.sleep(0), 8, Judge(), max_concurrency=2)
+    assert status.bottleneck == bottleneck
 
 
 async def test_effect_keeps_the_initial_limit() -> None:
