@@ -348,7 +348,7 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
         retry_after_s: The minimum delay before a retry, in seconds, or None if it is unknown.
         status: The HTTP status, or 0 if there was no response.
         has_answered: Whether the verifier has returned a verdict before in this process. The
-            verifier's host sets this field.
+            verifier's host sets this field. It is also set for a server that AgentRaft is starting.
     """
 
     kind: FaultKind

@@ -197,4 +197,5 @@ def _plain_failure(failure: object) -> VerifierFault:
         plain_text(failure.message, _MAX_FAULT_CHARS),
         plain_text(failure.source, _MAX_SOURCE_CHARS),
     )
-    return VerifierFault(failure.kind, message, source, retry_after_s, int(failure.status))
+    status, has_answered = int(failure.status), failure.has_answered is True
+    return VerifierFault(failure.kind, message, source, retry_after_s, status, has_answered)
