@@ -26,6 +26,7 @@ from agentraft_ray.verifier.vllm._server import probe
 __all__ = ["ModelStart", "check_fit"]
 
 _POLL_S = 0.25
+_FIRST_USE_S = 10.0  # The actors of a tested model's first run may have to start.
 _HANDOVER_S = 60.0  # The time for a replica to take the GPU that another has released.
 
 
@@ -100,7 +101,7 @@ class ModelStart:
         keep_s = 0.0
         try:
             yield
-            keep_s = self._applications.settings.idle_s
+            keep_s = max(self._applications.settings.idle_s, _FIRST_USE_S)
         finally:
             await self._hold(keep_s)
 

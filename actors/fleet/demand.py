@@ -79,7 +79,7 @@ class Demand:
         else:
             keep_s = self._idle_s if is_ready else max(self._idle_s, _RETURN_S)
         self._leases[user, engine] = _Lease(now_s + keep_s, requests, is_waiting=not is_ready)
-        if is_ready:  # The runs that waited for the start have begun to return.
+        if is_ready and requests:  # The runs that waited for the start have begun to return.
             self._shorten(now_s + self._idle_s)
 
     def hold(self, user: str, engine: EngineSettings, replicas: int, until_s: float) -> None:
