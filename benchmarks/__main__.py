@@ -204,6 +204,11 @@ SUITES = Suite(
             ("bench",),
         ),
         "performance": _PERFORMANCE,
+        "self-check": Entry(
+            "self_check.command:main",
+            "Do training and serving work on your GPU cluster?",
+            ("ray-serve", "vllm-client"),
+        ),
     },
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import json
 import math
@@ -69,6 +70,7 @@ class TrainingResult:
         threshold_basis: The outputs that set the threshold, such as "right outputs".
         stopped_share: The share of those outputs that the model does not pass, from 0 to 1.
         cost: The time that the model took for one verdict, as text.
+        scores: The score of each output in the report, in the order of the data.
     """
 
     address: str | None
@@ -79,6 +81,7 @@ class TrainingResult:
     threshold_basis: str
     stopped_share: float
     cost: str
+    scores: tuple[float, ...] = dataclasses.field(repr=False)
 
     def __str__(self) -> str:
         accuracy = f"Results on rows that the scoring weights have not seen:\n{self.report}"
@@ -313,6 +316,7 @@ async def _measured(
         threshold_basis=basis,
         stopped_share=sum(map(is_stopped, threshold_scores)) / len(threshold_scores),
         cost=trained.cost,
+        scores=tuple(score for _, score in tested),
     )
 
 
