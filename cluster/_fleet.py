@@ -249,7 +249,7 @@ def _is_program() -> bool:
 
 def _run(work: Coroutine[Any, Any, T]) -> T:
     """Block until a coroutine ends, even on a running event loop. Ctrl-C cancels it."""
-    loop = EventLoopThread("agentraft fleet")
+    loop = EventLoopThread("agentraft-fleet")
     try:
         return loop.run(work)
     finally:
