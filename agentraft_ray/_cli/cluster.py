@@ -1,4 +1,4 @@
-"""The commands that manage a cluster on Ray: up, down and status."""
+"""The commands that manage a cluster on Ray: up, down, status and rollouts."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
+    from agentraft_ray.cluster import Cluster
 
 __all__ = ["cluster", "use_local_ray"]
 
@@ -197,15 +198,78 @@ def down(name: str | None, wait_s: float, printer: Printer, deployment: ClusterS
     return OK if remaining is None else FAILED
 
 
-@cluster.command()
-@click.option("--name", help="The name of the deployment (default: as configured).")
-@click.option(
+_name_option = click.option("--name", help="The name of the deployment (default: as configured).")
+_address_option = click.option(
     "--address",
     help=(
         "The address of the Ray cluster (default: RAY_ADDRESS, then the cluster of `cluster up`, "
         "then any local Ray)."
     ),
 )
+
+
+def _connect(deployment: ClusterSettings, name: str | None, address: str | None) -> Cluster:
+    name = name or deployment.name
+    if address is None:
+        use_local_ray(deployment, name)
+    require_extra("A cluster", "cluster")
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
+
+    return Cluster.connect(address, name)
+
+
+@cluster.command()
+@click.argument("deployed", metavar="VERIFIER_NAME")
+@click.argument("version", metavar="MODEL")
+@click.option("--shadow", is_flag=True, help="Only compare it with the live version.")
+@_name_option
+@_address_option
+@json_option
+@store_options
+def deploy(deployed: str, version: str, shadow: bool, printer: Printer, **target: Any) -> None:
+    """Deploy a version of a FleetVerifier on a running deployment.
+
+    MODEL is the address of a model for VLLMVerifier, or any verifier as MODULE:NAME.
+
+    \b
+    Examples:
+      agentraft cluster deploy judge s3://models/judge-1
+      agentraft cluster deploy judge app:new_judge --shadow
+    """  # noqa: D301
+    from agentraft_ray.verifier import VLLMVerifier  # noqa: PLC0415 - slow import
+    from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
+
+    add_project_to_path()
+    is_import_path = ":" in version and "://" not in version
+    verifier = verifier_at(version) if is_import_path else VLLMVerifier(version)
+    with _connect(**target) as found:
+        (found.fleet.shadow if shadow else found.fleet.deploy)(deployed, verifier)
+        fleet = found.fleet.status()
+    printer.result({"fleet": fleet}, str(fleet))
+
+
+@cluster.command()
+@click.argument("deployed", metavar="VERIFIER_NAME")
+@_name_option
+@_address_option
+@json_option
+@store_options
+def promote(deployed: str, printer: Printer, **target: Any) -> None:
+    """Make the shadow version of a deployed verifier its live version.
+
+    \b
+    Examples:
+      agentraft cluster promote judge
+    """  # noqa: D301
+    with _connect(**target) as found:
+        found.fleet.promote(deployed)
+        fleet = found.fleet.status()
+    printer.result({"fleet": fleet}, str(fleet))
+
+
+@cluster.command()
+@_name_option
+@_address_option
 @json_option
 @store_options
 def status(
@@ -220,14 +284,9 @@ def status(
       agentraft cluster status
       agentraft cluster status --json | jq 'keys'
     """  # noqa: D301
-    name = name or deployment.name
-    if address is None:
-        use_local_ray(deployment, name)
-    require_extra("A cluster", "cluster")
-    from agentraft_ray.actors.controller.ray_platform import actor_names  # noqa: PLC0415 - slow import
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415
+    with _connect(deployment, name, address) as found:
+        from agentraft_ray.actors.controller.ray_platform import actor_names  # noqa: PLC0415 - needs Ray
 
-    with Cluster.connect(address, name) as found:
         name, stats, fleet = found.name, found.stats(), found.fleet.status()
         actors, store = actor_names(name), found.new_store().location
     if printer.as_json:

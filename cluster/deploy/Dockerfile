@@ -32,6 +32,7 @@ RUN pip install --no-cache-dir --no-deps --no-index /wheels/*.whl && pip check
 USER 1000
 
 # vLLM includes CUDA and uses the node's driver. It needs a C compiler to build kernels at run time.
+# This image also has the packages of `agentraft verifier train`.
 FROM packages AS gpu
 # hadolint ignore=DL3008
 RUN apt-get update \

@@ -51,10 +51,11 @@ available_node_types:
     resources: {CPU: 8}
     node_config:
       InstanceType: m7i.2xlarge
-  gpu: # for vLLM verifiers and for steps with num_gpus=
-    min_workers: 1 # a vLLM verifier needs a GPU at startup; steps alone work with 0
+  gpu: # for self-hosted models, training and steps with num_gpus=
+    min_workers: 0
     max_workers: 4
     resources: {CPU: 4, GPU: 1}
+    labels: {agentraft.io/gpu-only: "true"} # keeps other workers off these nodes
     node_config:
       InstanceType: g6.xlarge
     docker:

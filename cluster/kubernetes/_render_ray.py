@@ -16,7 +16,6 @@ from agentraft_ray.cluster.kubernetes._objects import (
     agentraft_pod,
     manifest,
     mount,
-    mount_claim,
     name_of,
     present,
     ray_token_key,
@@ -39,6 +38,9 @@ _HEAD_PORTS = {
     "metrics": METRICS_PORT,
     "serve": SERVE_PORT,
 }
+_GPU_ONLY = {"agentraft.io/gpu-only": "true"}  # Workers that need no GPU avoid this label.
+# The RayService starts Ray Serve, which would otherwise spread shares of a GPU over the nodes.
+_SERVE_VARIABLES = {"RAY_SERVE_USE_PACK_SCHEDULING_STRATEGY": "1"}
 _TLS_DIRECTORY = "/etc/ray/tls"
 _TLS_VARIABLES = {
     "RAY_USE_TLS": "1",
@@ -66,6 +68,7 @@ def render_api(cluster: AgentRaftCluster) -> list[Manifest]:
     if api is None:
         return []
     variables: Variables = {
+        **_SERVE_VARIABLES,
         "AGENTRAFT_NAME": "api",  # The deployment must outlive the replica that launches it.
         "AGENTRAFT_SERVE_PIPELINES": json.dumps(api.pipelines),
         "AGENTRAFT_SERVE_TOKENS": SecretKey(name, "tokens"),
@@ -152,8 +155,11 @@ def _worker_group(
         pod["tolerations"] = [
             {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
         ]
-        if workers.models_claim is not None:
-            mount_claim(pod, "models", workers.models_claim, "/models", read_only=True)
+        group["labels"] = dict(_GPU_ONLY)
+        if workers.accelerator_type:
+            # A node detects its type itself, but the autoscaler must know it before any node runs.
+            resources = json.dumps({f"accelerator_type:{workers.accelerator_type}": 1})
+            group["rayStartParams"] = {"resources": json.dumps(resources)}
     return group
 
 

@@ -142,20 +142,24 @@ class Workers(Model):
 
 
 class GpuPool(Workers):
-    """A group of GPU pods for vLLM verifiers and for steps that request GPUs."""
+    """A group of GPU pods for self-hosted models, training and steps that request GPUs."""
 
     name: str = Field(pattern=_LABEL, max_length=20, description="The name of the pool.")
     image: _Image = Field(description="An image based on the `gpu` target of the Dockerfile.")
     gpus: int = Field(default=1, ge=1, description="The NVIDIA GPUs of each pod.")
     min_replicas: int = Field(
-        default=1,
+        default=0,
         ge=0,
-        description="The minimum number of pods.",
+        description="The minimum number of pods. With 0, an unused pool costs nothing.",
     )
     max_replicas: int = Field(default=4, ge=1, description="The maximum number of pods.")
     memory: _Bytes = Field(default="24Gi", description="The memory request and limit of each pod.")
-    models_claim: _Name | None = Field(
-        default=None, description="A PersistentVolumeClaim to mount read-only at `/models`."
+    accelerator_type: str | None = Field(
+        default=None,
+        pattern=r"^[A-Za-z0-9-]+$",
+        max_length=40,
+        description="Ray's name for the GPUs, such as `L40S`. Models that request this "
+        "`accelerator_type` can then start the pool's first pod.",
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
+import shutil
 import sys
 from functools import cache
 from pathlib import Path
@@ -109,6 +110,9 @@ def serve_environment(settings: EngineSettings, folder: Path) -> dict[str, str]:
     }
     # The key belongs to another server. This server is protected by its socket's permissions.
     environment.pop("VLLM_API_KEY", None)
+    if shutil.which("nvcc") is None:
+        # This sampler compiles its kernels with nvcc when a request first has top_p or top_k.
+        environment.setdefault("VLLM_USE_FLASHINFER_SAMPLER", "0")
     if not settings.gpus:
         environment["CUDA_VISIBLE_DEVICES"] = ""
     if settings.max_lora_rank:

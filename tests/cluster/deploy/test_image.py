@@ -59,7 +59,7 @@ def test_copied_files_exist() -> None:
     ("image", "extras"),
     [
         ("cpu", ("all", "kubernetes", "ray-serve")),
-        ("gpu", ("all", "kubernetes", "ray-serve", "vllm")),
+        ("gpu", ("all", "kubernetes", "lora", "ray-serve", "vllm")),
     ],
 )
 def test_lock_file_pins_every_requirement_by_hash(image: str, extras: tuple[str, ...]) -> None:
@@ -98,6 +98,24 @@ def test_images_have_the_tested_versions() -> None:
     assert {name: gpu[name] for name in core} == {name: cpu[name] for name in core}, (
         "all nodes of a cluster must have the same core packages"
     )
+
+
+def test_gpu_image_has_every_package_that_training_imports() -> None:
+    imported = {
+        canonicalize_name("scikit-learn" if name == "sklearn" else name)
+        for file in (ROOT / "agentraft_ray/evaluation/_training").glob("*.py")
+        for name in re.findall(
+            r"^ *(?:from|import) (\w+)[\w.]*(?: import| as|$)", file.read_text(), re.MULTILINE
+        )
+        if name not in {*sys.stdlib_module_names, "agentraft_ray"}
+    }
+    gpu, tested = (
+        pinned(DEPLOY / "requirements-gpu.txt"),
+        pinned(ROOT / "benchmarks/verifiers/requirements.txt"),
+    )
+    trainers = {"datasets", "peft", "scikit-learn", "torch", "transformers", "trl"}
+    assert trainers <= imported <= gpu.keys()
+    assert {name: gpu[name] for name in trainers} == {name: tested[name] for name in trainers}
 
 
 def test_uncommon_packages_are_documented() -> None:

@@ -46,6 +46,7 @@ _WORKER_GROUP = _object(
     minReplicas=_COUNT,
     maxReplicas=_COUNT,
     idleTimeoutSeconds=_COUNT,
+    labels=_TEXTS,
     rayStartParams=_TEXTS,
     template=_TEMPLATE,
 )

@@ -16,7 +16,7 @@ from agentraft_ray.cluster.kubernetes._resources import (
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "cluster" / "deploy"
 
-GPU_POOL = {"name": "judge", "image": "example/app:1-gpu", "modelsClaim": "models"}
+GPU_POOL = {"name": "judge", "image": "example/app:1-gpu", "acceleratorType": "L40S"}
 FULL_SPEC: dict[str, Any] = {
     "imagePullSecrets": ["registry"],
     "serviceAccountName": "pipelines",

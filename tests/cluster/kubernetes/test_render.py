@@ -116,12 +116,25 @@ def test_ray_cluster_has_the_pinned_version_and_a_token() -> None:
     assert spec["headGroupSpec"]["rayStartParams"]["num-cpus"] == "0"
 
 
-def test_gpu_pool_has_its_image_gpus_and_models() -> None:
+def test_gpu_pool_has_its_image_and_gpus() -> None:
     (container,) = PODS["demo/gpu-judge"]["spec"]["containers"]
     assert container["image"] == "example/app:1-gpu"
     assert container["resources"]["limits"]["nvidia.com/gpu"] == "1"
-    assert {"name": "models", "mountPath": "/models", "readOnly": True} in container["volumeMounts"]
     assert "gpu" not in json.dumps(render_cluster(cluster()))
+
+
+@pytest.mark.slow
+def test_autoscaler_knows_a_gpu_pool_without_pods() -> None:
+    from ray.autoscaler._private.kuberay.autoscaling_config import (
+        _derive_autoscaling_config_from_ray_cr,
+    )
+
+    from agentraft_ray.actors.controller.ray_platform import GPU_ONLY_LABEL
+
+    config = _derive_autoscaling_config_from_ray_cr(find(OBJECTS, "RayCluster", "demo"))
+    pool = config["available_node_types"]["gpu-judge"]
+    assert (pool["min_workers"], pool["labels"]) == (0, {GPU_ONLY_LABEL: "true"})
+    assert pool["resources"].items() >= {"GPU": 1, "accelerator_type:L40S": 1}.items()
 
 
 def test_read_only_volumes_are_attached_read_only() -> None:
@@ -130,7 +143,7 @@ def test_read_only_volumes_are_attached_read_only() -> None:
     sources = [
         item.get("persistentVolumeClaim") for item in pods(ray)["gpu-judge"]["spec"]["volumes"]
     ]
-    assert [source.get("readOnly") for source in sources if source] == [True, True]
+    assert [source.get("readOnly") for source in sources if source] == [True]
 
 
 def test_every_referenced_secret_key_is_generated() -> None:

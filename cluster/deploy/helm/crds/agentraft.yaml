@@ -115,11 +115,12 @@ spec:
                 default: []
                 description: Pools of GPU pods.
                 items:
-                  description: A group of GPU pods for vLLM verifiers and for steps that request GPUs.
+                  description: A group of GPU pods for self-hosted models, training and steps that request
+                    GPUs.
                   properties:
                     minReplicas:
-                      default: 1
-                      description: The minimum number of pods.
+                      default: 0
+                      description: The minimum number of pods. With 0, an unused pool costs nothing.
                       minimum: 0
                       type: integer
                     maxReplicas:
@@ -159,11 +160,12 @@ spec:
                       description: The NVIDIA GPUs of each pod.
                       minimum: 1
                       type: integer
-                    modelsClaim:
-                      maxLength: 253
-                      pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    acceleratorType:
+                      maxLength: 40
+                      pattern: ^[A-Za-z0-9-]+$
                       type: string
-                      description: A PersistentVolumeClaim to mount read-only at `/models`.
+                      description: Ray's name for the GPUs, such as `L40S`. Models that request this `accelerator_type`
+                        can then start the pool's first pod.
                   required:
                   - name
                   - image
@@ -376,11 +378,12 @@ spec:
                     default: []
                     description: Pools of GPU pods.
                     items:
-                      description: A group of GPU pods for vLLM verifiers and for steps that request GPUs.
+                      description: A group of GPU pods for self-hosted models, training and steps that
+                        request GPUs.
                       properties:
                         minReplicas:
-                          default: 1
-                          description: The minimum number of pods.
+                          default: 0
+                          description: The minimum number of pods. With 0, an unused pool costs nothing.
                           minimum: 0
                           type: integer
                         maxReplicas:
@@ -420,11 +423,12 @@ spec:
                           description: The NVIDIA GPUs of each pod.
                           minimum: 1
                           type: integer
-                        modelsClaim:
-                          maxLength: 253
-                          pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        acceleratorType:
+                          maxLength: 40
+                          pattern: ^[A-Za-z0-9-]+$
                           type: string
-                          description: A PersistentVolumeClaim to mount read-only at `/models`.
+                          description: Ray's name for the GPUs, such as `L40S`. Models that request this
+                            `accelerator_type` can then start the pool's first pod.
                       required:
                       - name
                       - image
