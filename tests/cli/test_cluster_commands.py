@@ -158,6 +158,11 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
             ]
             == "hello"
         )
+        deploy = ("cluster", "deploy", "judge")
+        call(directory, *deploy, "agentraft_ray.verifier:RulesVerifier")
+        trial = call(directory, *deploy, "agentraft_ray.verifier:CompletionVerifier", "--shadow")
+        live = call(directory, "cluster", "promote", "judge")["fleet"]["verifiers"]["judge"]
+        assert live["version"] == trial["fleet"]["verifiers"]["judge"]["shadow"]["version"]
         (directory / "rows.csv").write_text("goal\nfirst\nsecond\n")
         assert (
             call(
