@@ -196,7 +196,8 @@ async def train_verifier(
 def _listed(names: _Path | Sequence[_Path]) -> list[str]:
     if not isinstance(names, str | os.PathLike | Sequence):
         raise InvalidConfig(f"batch, files and inputs must be names, got {type(names).__name__}.")
-    return list(map(os.fspath, [names] if isinstance(names, str | os.PathLike) else names))
+    several = [names] if isinstance(names, str | os.PathLike) else names
+    return [os.fspath(name) for name in several]
 
 
 async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
