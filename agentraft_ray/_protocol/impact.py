@@ -114,8 +114,8 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = True
                 self.replies.setdefault(record.step, FirstReply(position, record.output.digest))
             case CommitBlamed():
-                is_extra, finding = True, record.reasoning or record.hint
-                self.verdicts[record.accuser % plan.width] = record.score, finding
+                is_extra = True
+                self._add_blame(record, plan)
             case RolledBack():
                 is_extra = True
                 self._add_rollback(record, plan)
@@ -123,6 +123,15 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
             self.extra = self.extra + after.less(before)
+
+    def score(self, step: int, plan: Plan) -> float | None:
+        """Return the score of a step's latest verdict, or None if it has no verdict."""
+        return self.verdicts.get(step % plan.width, (None, ""))[0]
+
+    def _add_blame(self, record: CommitBlamed, plan: Plan) -> None:
+        # A reviewer's correction has no score, and leaves the output as suspect as it was.
+        score = self.score(record.accuser, plan) if record.score is None else record.score
+        self.verdicts[record.accuser % plan.width] = score, record.reasoning or record.hint
 
     def _add_rollback(self, record: RolledBack, plan: Plan) -> None:
         self.baseline = self.baseline or UNKNOWN_REPLY

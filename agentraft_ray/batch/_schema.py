@@ -72,7 +72,7 @@ _BOOKKEEPING = {
     "score": "float",
     "finding": "text",
 }
-_OUTDATED = "The output is outdated, because the row's input has changed or it was run again."
+_OUTDATED = "The output is outdated, because the row has a new input, or was run or checked again."
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
 
 

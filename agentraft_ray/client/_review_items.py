@@ -124,7 +124,7 @@ class ReviewEntry:
         row_id: The id of the row in that batch.
         started_at: When the run was submitted, in seconds since the epoch.
         finding: The failed check or earlier decision that makes the output wait, or "".
-        score: How suspect the waiting output is, from 0 to 1, or None without a verdict.
+        score: How suspect the waiting or blamed output is, from 0 to 1, or None without a verdict.
         disputed: The names of up to 100 fields on which the voters did not agree.
         cursor: The `after` value that selects the following entries.
     """
@@ -190,6 +190,8 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     findings += view.earlier_answers
     findings += map(describe_objection, state.objections())
     score = None if verdict is None else verdict.score
+    if verdict is None and state.of(wait.step).blame:  # This is the question before a rollback.
+        score = state.impact.score(wait.step, state.plan)
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,

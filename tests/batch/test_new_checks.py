@@ -378,6 +378,23 @@ async def test_inbox_lists_the_most_suspect_first(office: Office) -> None:
     assert not [entry async for entry in inbox.entries(wanted)]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("on_reject", ["retry", "review"])
+async def test_questions_before_rollbacks_keep_the_score(office: Office, on_reject: str) -> None:
+    def suspects(output: int) -> VerificationResult:
+        return VerificationResult.fail(ErrorType.GOAL_DRIFT, score=output / 100)
+
+    office.totals = [30, 50, 40]
+    await office.run(office.steps(last="pay"))
+    await office.check(office.steps(suspects, "pay"), on_reject=on_reject)
+    if on_reject == "review":
+        await office.decide("accept", 1)
+    entries = (await office.client.reviews.page(ReviewFilter(order="score"))).entries
+    assert {entry.wait.about for entry in entries} == {"question"}
+    assert [row.score for row in await office.batch.rows()] == [0.3, 0.5, 0.4]
+    assert [entry.score for entry in entries] == [0.5, 0.4, 0.3]
+
+
 def mapped(office: Office, verifier: Any, depth: int) -> list[Step]:
     def parent_of(child: Step, name: str) -> Step:
         async def split(total: int) -> list[int]:
