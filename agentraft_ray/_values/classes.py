@@ -73,14 +73,17 @@ class ClassNames:
         self._types = {type(json.loads(name)) for name in self._known}
 
     def of_answer(self, answer: Any) -> str | None:
-        """Return the class that an answer names, or None."""
+        """Return the class that an answer names, or None. It may omit the rest of a record."""
+        record = answer
         if self._field and isinstance(answer, str):
             with suppress(ValueError, RecursionError):
-                answer = json.loads(answer)
+                record = json.loads(answer)
         try:
-            value = value_at(answer, self._field)
+            value = value_at(record, self._field)
         except KeyError:
-            return None
+            if answer is None or _spelling(answer) not in self._by_spelling:
+                return None  # It adds no class, because it may belong to another field.
+            value = answer
         if (name := class_of(value)) in self._known:
             return name
         if name and not self._is_closed and type(value) in self._types and _spelling(value):
@@ -92,4 +95,4 @@ def _spelling(value: Any) -> str:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     text = " ".join(str(value).casefold().split())
-    return {"true": "1", "false": "0"}.get(text, text)
+    return {"true": "1", "false": "0", "null": "none"}.get(text, text)

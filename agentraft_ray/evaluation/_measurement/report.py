@@ -116,8 +116,8 @@ class VerifierReport:
             found = (str(one.errors_found[percent]) for one in rankings)
             rows.append([f"errors found at {percent} % review", *found])
         return (
-            f"{table_text(rows)}\nGain in AUROC: {_decimal_text(self.gain)}. Parentheses hold "
-            f"95 % intervals.\n{self.summary()}"
+            f"{table_text(rows)}\nGain in AUROC over both the baseline and chance: "
+            f"{_decimal_text(self.gain)}. Parentheses hold 95 % intervals.\n{self.summary()}"
         )
 
     def plot(self, path: Path | str) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from agentraft_ray._values.classes import ClassNames, class_of
-from agentraft_ray._values.content import fields_of, files_in
+from agentraft_ray._values.content import fields_of, files_in, leaves
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._audit.trained_rows import content_columns, is_id
 from agentraft_ray.evaluation._training.dataset import LabelledOutput
@@ -100,7 +100,7 @@ def choose_inputs(
     if len(names) > 1 and not (declared or placeholders):
         raise InvalidConfig(
             "--inputs must name the inputs that determine the class, because no prompt template "
-            f"names them. The choices are {', '.join(names)}."
+            f"is stored with these rows. The choices are {', '.join(names)}."
         )
     # A long text is cut at its end, so it must follow the short ones.
     names.sort(key=lambda name: max(map(len, texts[name])))
@@ -148,7 +148,7 @@ def class_data(
 def _examples(
     outputs: Sequence[LabelledOutput], inputs: ClassInputs, field: str, names: ClassNames
 ) -> list[Example]:
-    examples, unmatched = [], []
+    examples, unmatched, uncertain = [], [], 0
     for source in outputs:
         case = source.case
         values = named_values(case.request, inputs.names)
@@ -163,7 +163,9 @@ def _examples(
             unmatched.append(f"{case.answer!r:.80} ({source.place})")
         is_wrong = (correct != output) if correct else (True if is_labelled else None)
         # A record may have been marked as wrong because of another field.
-        is_certain = correct is not None or (is_labelled and not field)
+        is_certain = correct is not None or (is_labelled and _has_one_value(case.request.output))
+        if is_labelled and not is_certain:
+            uncertain += 1
         expected = ErrorType.HALLUCINATION if is_wrong else ErrorType.NONE
         examples.append(
             Example(
@@ -179,8 +181,21 @@ def _examples(
     if skipped := len(outputs) - len(examples):
         print(f"Skipped {skipped:,} outputs that have no class, or lack an input.")
     if unmatched:
-        print(f"Warning: {len(unmatched):,} answers name no class, such as {unmatched[0]}.")
+        place = f", alone or in the field {field!r} of a record" if field else ""
+        print(
+            f"Warning: {len(unmatched):,} answers name no class, such as {unmatched[0]}. Write a "
+            f"class as in the outputs, such as {examples[0].output}{place}."
+        )
+    if uncertain:
+        print(
+            f"Warning: {uncertain:,} wrong records neither train nor test, because their error may "
+            f"be outside {field!r}. Enter their correct values."
+        )
     return examples
+
+
+def _has_one_value(output: Any) -> bool:
+    return len(list(leaves(output))) == 1
 
 
 def _weighted(examples: Sequence[Example]) -> list[Example]:

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._values.classes import are_classes
+from agentraft_ray._values.classes import are_classes, class_of
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -71,8 +72,11 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
         names = dict.fromkeys(settings.batches)
         samples = [await BatchSample.draw(client, name, settings.max_rows) for name in names]
         steps = [await sample.step(settings.step) for sample in samples]
-        class_fields = Shape.decode(steps[-1].shape).class_fields()
+        plans, class_fields = [await sample.plan() for sample in samples], _class_fields(steps)
         method = _method(settings, is_class="" in class_fields)
+        if method == "classifier":
+            _check_same_step(steps, plans)
+            _warn_of_changed_classes(steps, settings.field or "")
         for sample, step in zip(samples, steps, strict=True):
             if method == "classifier":
                 outputs += await sample.class_outputs(step.name)
@@ -81,8 +85,42 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
                 rows = sample if settings.trust_verifiers else sample.seen_by_humans()
                 outputs += of_step(await rows.labelled_outputs(pipeline), settings.step)
     if method == "head" and settings.method is None:
-        _suggest_classifier(outputs, list(class_fields))
-    return TrainingSources(method, outputs, class_fields, steps[-1].placeholders)
+        _suggest_classifier(outputs, list(class_fields), plans[-1])
+    placeholders = next((step.placeholders for step in reversed(steps) if step.placeholders), ())
+    return TrainingSources(method, outputs, class_fields, placeholders)
+
+
+def _class_fields(steps: Sequence[StepSpec]) -> dict[str, list[Any]]:
+    """Return the classes that any of the steps declares, by their field."""
+    fields: dict[str, list[Any]] = {}
+    for step in steps:
+        for path, classes in Shape.decode(step.shape).class_fields().items():
+            fields[path] = list(dict.fromkeys([*fields.get(path, ()), *classes]))
+    return fields
+
+
+def _check_same_step(steps: Sequence[StepSpec], plans: Sequence[Plan]) -> None:
+    """Raise InvalidConfig if the batches default to different steps. A renamed step is allowed."""
+    names = sorted({step.name for step in steps})
+    if any(sum(plan.index_of(name) is not None for name in names) > 1 for plan in plans):
+        raise InvalidConfig(
+            f"--step must select one of {', '.join(names)}, because the batches differ in their "
+            "audited or last step."
+        )
+
+
+def _warn_of_changed_classes(steps: Sequence[StepSpec], path: str) -> None:
+    declared = [_class_fields([step]).get(path) for step in steps]
+    changed = [
+        str(class_of(value))
+        for value in _class_fields(steps).get(path, ())
+        if any(classes and value not in classes for classes in declared)
+    ]
+    if changed:
+        print(
+            f"Warning: only some rows could have the classes {', '.join(changed):.300}. Omit the "
+            "older batches if their outputs are now wrong."
+        )
 
 
 def _method(settings: Settings, *, is_class: bool) -> Method:
@@ -94,9 +132,13 @@ def _has_classes(outputs: Sequence[LabelledOutput]) -> bool:
     return are_classes([output.case.request.output for output in outputs])
 
 
-def _suggest_classifier(outputs: Sequence[LabelledOutput], class_fields: Sequence[str]) -> None:
+def _suggest_classifier(
+    outputs: Sequence[LabelledOutput], class_fields: Sequence[str], plan: Plan
+) -> None:
     if class_fields:
         print(f"To train a classifier instead, pass one of {', '.join(class_fields)} as --field.")
+    elif steps := [step.name for step in plan.spec.block if _class_fields([step])]:
+        print(f"To train a classifier instead, pass one of {', '.join(steps)} as --step.")
     elif _has_classes(outputs):
         print("If these outputs are classes, pass --method classifier, which finds more errors.")
 

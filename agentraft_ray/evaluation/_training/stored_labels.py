@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import structs
 
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN
-from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
@@ -94,19 +94,20 @@ class BatchSample:
 
     async def step(self, name: str | None) -> StepSpec:
         """Return the named step, or else the audited or last step, as its latest rows ran it."""
-        version, names = (await self.table.head()).version, list[str]()
-        audited = (await SampleStore(self.table).sample()).step
+        plan, audited = await self.plan(), (await SampleStore(self.table).sample()).step
+        at = plan.index_of(name or audited)
+        if at is None and name is not None:
+            names = ", ".join(step.name for step in plan.spec.block)
+            raise InvalidConfig(f"--step must be one of {names}, got {name!r}.")
+        at = plan.size - 1 if at is None else at
+        return structs.replace(plan.step(at), name=plan.name(at))
+
+    async def plan(self) -> Plan:
+        """Return the plan of the latest rows, or raise InvalidConfig if no row has a log."""
+        version = (await self.table.head()).version
         for row, _ in sorted(self.rows, key=lambda item: item[0].entry.is_stale(version)):
             with suppress(RunExpired, RunNotFound):
-                plan = (await self.client.logs.fold(self.table.run_id(row.entry))).plan
-                at = plan.index_of(name or audited)
-                if at is not None or name is None:
-                    at = plan.size - 1 if at is None else at
-                    return structs.replace(plan.step(at), name=plan.name(at))
-                names = [step.name for step in plan.spec.block]
-                break
-        if names:
-            raise InvalidConfig(f"--step must be one of {', '.join(names)}, got {name!r}.")
+                return (await self.client.logs.fold(self.table.run_id(row.entry))).plan
         raise InvalidConfig(
             f"batch {self.table.name!r} must have finished rows whose logs have not expired, got "
             "none. Run the batch first."

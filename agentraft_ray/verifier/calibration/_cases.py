@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -35,13 +36,15 @@ AUDIT = "audit"
 UNLABELLED = "unlabelled"
 """The origin of a line without a label. Only the training of a classifier uses such lines."""
 
+_EXAMPLE = '{"inputs": {"text": "..."}, "output": "...", "answer": "..."}'
 _IGNORED_KEYS = ("id", "set", "model", "spans")
-_LABEL_KEYS = ("label", "wrong", "answer")
 _LABEL_WORDS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin")
 _KEYS = {
     "output",
-    *_LABEL_KEYS,
+    "label",
+    "wrong",
+    "answer",
     "sources",
     "attempt",
     "inputs",
@@ -187,7 +190,7 @@ class LabelledCase:
             rest["inputs"] = _sources_of(value)
         output, label = with_attributes(value["output"]), _label_of(value)
         case = cls.of(output, label, history=history, calls=calls, **rest)
-        return case if value.get("answer") is None else replace(case, answer=value["answer"])
+        return case if _answer_of(value) is None else replace(case, answer=value["answer"])
 
     def to_dict(self) -> dict[str, Any]:
         """Return the case in the format that `from_dict` reads, omitting empty fields."""
@@ -260,6 +263,11 @@ def numbered_cases(path: Path | str) -> Iterator[tuple[int, LabelledCase]]:
             if _is_unlabelled(fields):
                 fields |= {"label": ErrorType.NONE, "origin": UNLABELLED}
             case = LabelledCase.from_dict(fields)
+        except json.JSONDecodeError as problem:
+            raise InvalidConfig(
+                f"{path}, line {number}: each line must be a JSON object such as {_EXAMPLE}, got "
+                f"invalid JSON at column {problem.colno} ({problem.msg})."
+            ) from None
         except (ValueError, TypeError) as problem:
             raise InvalidConfig(f"{path}, line {number}: {problem}") from None
         yield number, case
@@ -268,12 +276,18 @@ def numbered_cases(path: Path | str) -> Iterator[tuple[int, LabelledCase]]:
 def _is_unlabelled(fields: Any) -> bool:
     if not isinstance(fields, dict) or fields.keys().isdisjoint({"inputs", "sources", "history"}):
         return False
-    return all(fields.get(key) is None for key in _LABEL_KEYS)
+    return (fields.get("label"), fields.get("wrong"), _answer_of(fields)) == (None, None, None)
+
+
+def _answer_of(fields: Mapping[str, Any]) -> Any:
+    """Return the answer of a line, or None. A blank answer is unknown, as in a batch's table."""
+    answer = fields.get("answer")
+    return None if isinstance(answer, str) and not answer.strip() else answer
 
 
 def _label_of(fields: Mapping[str, Any]) -> ErrorType:
     """Return the label of a line. An error without a type counts as a hallucination."""
-    label, is_wrong, answer = map(fields.get, _LABEL_KEYS)
+    label, is_wrong, answer = fields.get("label"), fields.get("wrong"), _answer_of(fields)
     if label is not None and is_wrong is not None:
         raise ValueError('a case must have either "label" or "wrong", got both.')
     if label is not None:

@@ -7,7 +7,7 @@ import json
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 
@@ -35,7 +35,8 @@ async def data_of(coordinator: Any = None, **options: Any) -> ClassData:
     async def no_pipeline(*_: object) -> None:
         return None
 
-    settings = Settings(out="unused", batches=["b"] if coordinator else (), **options)
+    options.setdefault("batches", ["b"] if coordinator else ())
+    settings = Settings(out="unused", **options)
     store = StoreAccess(lambda: nullcontext(coordinator.client), no_pipeline)
     data = training_data(await read_sources(settings, store), settings)
     assert isinstance(data, ClassData)
@@ -213,3 +214,80 @@ async def test_prompt_names_the_inputs_of_a_middle_step() -> None:
         1,
         None,
     )
+
+
+async def test_blank_answer_in_a_file_is_no_label(tmp_path: Path) -> None:
+    lines = tickets(60)
+    lines[1]["answer"] = " "
+    lines[2] |= {"answer": "", "wrong": False}
+    examples = (await data_of(files=[write_lines(tmp_path / "rows", lines)])).examples
+    assert list(map(role, examples[1:3])) == [("delivery", 1, None), ("login", 10, False)]
+
+
+async def test_csv_file_is_rejected_with_the_expected_format(tmp_path: Path) -> None:
+    (file := tmp_path / "rows.csv").write_text("text,output\nIt is late,delivery\n")
+    with pytest.raises(InvalidConfig, match="line 1: each line must be a JSON object"):
+        await data_of(files=[file])
+
+
+async def test_wrong_record_tests_its_only_field(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lines = [line | {"output": {"kind": line["output"]}} for line in tickets(60)]
+    lines[0]["wrong"] = lines[1]["wrong"] = True
+    lines[1]["output"]["note"] = "soon"
+    data = await data_of(files=[write_lines(tmp_path / "rows", lines)], field="kind")
+    assert list(map(role, data.examples[:2])) == [("delivery", 0, True), ("delivery", 0, None)]
+    assert "1 wrong records neither train nor test" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", [None, "kind"])
+async def test_cells_of_a_table_name_the_class(field: str | None) -> None:
+    def optional(ctx: StepContext) -> Team | None:
+        return None if sort(ctx) == "login" else sort(ctx)
+
+    def record(ctx: StepContext) -> dict[str, Any]:
+        return {"kind": optional(ctx), "note": "soon"}
+
+    answers = {0: "Billing", 1: "soon", 2: "null"}
+    rows = [row | {"truth": answers.get(row["id"])} for row in ROWS]
+    step = Step("sort", record if field else optional, may_be_empty=True)
+    async with wrap(step, store="memory") as shop:
+        await shop.batch(rows, name="b", goal="Sort", answer_column="truth").aio.run()
+        examples = (await data_of(shop, field=field)).examples
+    expected = [("billing", 10, True), ("delivery", 1, None), (None, 10, False)]
+    assert list(map(role, examples[:3])) == expected
+
+
+@pytest.mark.slow
+async def test_batches_never_mix_two_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    steps = [Step("sort", sort), Step("send", lambda _: "sent")]
+    async with wrap(Pipeline(steps), store="memory") as shop:
+        await shop.batch(ROWS[:50], name="b", goal="Sort").aio.run()
+        await shop.batch(ROWS[50:], name="c", goal="Sort").aio.run()
+        await Audit(shop, "b").draw(step="sort", size=1)
+        for names in (["b", "c"], ["c", "b"]):
+            with pytest.raises(InvalidConfig, match="--step must select one of send, sort"):
+                await data_of(shop, batches=names)
+        assert len((await data_of(shop, batches=["b", "c"], step="sort")).examples) == 60
+        with pytest.raises(InvalidConfig):
+            await data_of(shop, batches=["c"])
+    assert "pass one of sort as --step" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+async def test_batches_with_other_classes_keep_their_answers(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def earlier(_: StepContext) -> Literal["billing", "delivery"]:
+        return "billing"
+
+    rows = [row | {"truth": truth(row["id"])} for row in ROWS]
+    async with wrap(Step("route", earlier), store="memory") as old:
+        await old.batch(rows[:3], name="a", goal="Sort", answer_column="truth").aio.run()
+        async with wrap(Step("sort", sort), store=old.client.store) as shop:
+            await shop.batch(rows[3:], name="b", goal="Sort", answer_column="truth").aio.run()
+            examples = (await data_of(shop, batches=["b", "a"])).examples
+    assert all(one.is_test for one in examples)
+    assert 'only some rows could have the classes "login"' in capsys.readouterr().out
