@@ -123,7 +123,8 @@ async def test_files_are_rejected_as_inputs() -> None:
 @pytest.mark.parametrize("vote", [None, Vote(["a", "b"])])
 async def test_reviews_only_train_and_a_later_audit_tests_the_models_output(vote: Any) -> None:
     def doubts(output: str, text: str) -> Any:
-        return number_in(text) >= 3 or VerificationResult.abstain(f"Is it {output}?")
+        is_sure = number_in(text) >= 3 or output != guess(number_in(text))
+        return is_sure or VerificationResult.abstain(f"Is it {output}?")
 
     async with wrap(Step("sort", sort, verifier=doubts, vote=vote), store="memory") as shop:
         batch = shop.batch(ROWS, name="b", goal="Sort", id_column="id").aio
