@@ -129,7 +129,7 @@ class BatchSample:
         for row, _ in with_progress("Reading rows", self.rows):
             cases = await self._logged_cases(row.entry)
             cases += await reader.labelled_cases(row.entry, row.audited, grader, sample)
-            for case in cases:
+            for case in _without_overruled(cases):
                 key = case.request.task.id, case.request.step.name, compact(case.request.output)
                 is_denied = key in distinct and distinct[key].origin == _DENIED
                 if not (is_denied and case.origin == AUDIT and case.is_right):
@@ -187,6 +187,16 @@ class BatchSample:
 
     def _output(self, case: LabelledCase) -> LabelledOutput:
         return LabelledOutput(case, place=f"run {case.request.task.id}", id_column=self.id_column)
+
+
+def _without_overruled(cases: Sequence[LabelledCase]) -> list[LabelledCase]:
+    """Omit a row's verdicts on the outputs that a human has labelled in any of its runs."""
+
+    def subject(case: LabelledCase) -> tuple[bytes, str]:
+        return _question(case), compact(case.request.output)
+
+    labelled = {subject(case) for case in cases if case.is_reviewed}
+    return [case for case in cases if case.is_reviewed or subject(case) not in labelled]
 
 
 def _question(case: LabelledCase) -> bytes:

@@ -17,6 +17,7 @@ from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.class_examples import ClassData, Example
 from agentraft_ray.evaluation._training.settings import Settings
 from agentraft_ray.evaluation._training.sources import StoreAccess, read_sources, training_data
+from agentraft_ray.evaluation._training.stored_labels import BatchSample
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.evaluation.training.tickets import (
     Team,
@@ -292,3 +293,16 @@ async def test_batches_with_other_classes_keep_their_answers(
             examples = (await data_of(shop, batches=["b", "a"])).examples
     assert all(one.is_test for one in examples)
     assert 'only some rows could have the classes "login"' in capsys.readouterr().out
+
+
+async def test_audit_overrules_the_verdict_from_before_a_new_check() -> None:
+    async with wrap(Step("sort", sort), store="memory") as old:
+        await old.batch(ROWS[:1], name="b", goal="Sort").aio.run()
+        step = Step("sort", sort, verifier=lambda output: output != "other")
+        async with wrap(step, store=old.client.store) as shop:
+            await shop.batch(ROWS[:1], name="b", goal="Sort").aio.retry(stale=True)
+            await (audit := Audit(shop, "b")).draw()
+            [item] = await audit.unlabelled()
+            await audit.label(item.run_id, "wrong")
+            outputs = await (await BatchSample.draw(shop.client, "b")).labelled_outputs()
+    assert [one.case.is_right for one in outputs] == [False]
