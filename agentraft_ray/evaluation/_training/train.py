@@ -48,8 +48,8 @@ __all__ = ["TrainingResult", "train", "train_verifier"]
 
 _Path = str | os.PathLike[str]
 
-# With fewer right outputs, their quantile is less exact than that of all outputs.
-_MIN_THRESHOLD_LABELS = 50
+# With fewer right outputs, the threshold would often stop twice the intended share, or almost none.
+_MIN_THRESHOLD_LABELS = 30
 _NOT_MEASURED = (
     f"The accuracy was not measured. That needs {MIN_TRAINING_GROUPS} right and "
     f"{MIN_TRAINING_GROUPS} wrong outputs from an audit, known answers or a file."
