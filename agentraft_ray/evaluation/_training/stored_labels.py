@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import structs
 
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN
-from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
@@ -94,19 +94,20 @@ class BatchSample:
 
     async def step(self, name: str | None) -> StepSpec:
         """Return the named step, or else the audited or last step, as its latest rows ran it."""
-        version, names = (await self.table.head()).version, list[str]()
-        audited = (await SampleStore(self.table).sample()).step
+        plan, audited = await self.plan(), (await SampleStore(self.table).sample()).step
+        at = plan.index_of(name or audited)
+        if at is None and name is not None:
+            names = ", ".join(step.name for step in plan.spec.block)
+            raise InvalidConfig(f"--step must be one of {names}, got {name!r}.")
+        at = plan.size - 1 if at is None else at
+        return structs.replace(plan.step(at), name=plan.name(at))
+
+    async def plan(self) -> Plan:
+        """Return the plan of the latest rows, or raise InvalidConfig if no row has a log."""
+        version = (await self.table.head()).version
         for row, _ in sorted(self.rows, key=lambda item: item[0].entry.is_stale(version)):
             with suppress(RunExpired, RunNotFound):
-                plan = (await self.client.logs.fold(self.table.run_id(row.entry))).plan
-                at = plan.index_of(name or audited)
-                if at is not None or name is None:
-                    at = plan.size - 1 if at is None else at
-                    return structs.replace(plan.step(at), name=plan.name(at))
-                names = [step.name for step in plan.spec.block]
-                break
-        if names:
-            raise InvalidConfig(f"--step must be one of {', '.join(names)}, got {name!r}.")
+                return (await self.client.logs.fold(self.table.run_id(row.entry))).plan
         raise InvalidConfig(
             f"batch {self.table.name!r} must have finished rows whose logs have not expired, got "
             "none. Run the batch first."
@@ -128,7 +129,7 @@ class BatchSample:
         for row, _ in with_progress("Reading rows", self.rows):
             cases = await self._logged_cases(row.entry)
             cases += await reader.labelled_cases(row.entry, row.audited, grader, sample)
-            for case in cases:
+            for case in _without_overruled(cases):
                 key = case.request.task.id, case.request.step.name, compact(case.request.output)
                 is_denied = key in distinct and distinct[key].origin == _DENIED
                 if not (is_denied and case.origin == AUDIT and case.is_right):
@@ -186,6 +187,16 @@ class BatchSample:
 
     def _output(self, case: LabelledCase) -> LabelledOutput:
         return LabelledOutput(case, place=f"run {case.request.task.id}", id_column=self.id_column)
+
+
+def _without_overruled(cases: Sequence[LabelledCase]) -> list[LabelledCase]:
+    """Omit a row's verdicts on the outputs that a human has labelled in any of its runs."""
+
+    def subject(case: LabelledCase) -> tuple[bytes, str]:
+        return _question(case), compact(case.request.output)
+
+    labelled = {subject(case) for case in cases if case.is_reviewed}
+    return [case for case in cases if case.is_reviewed or subject(case) not in labelled]
 
 
 def _question(case: LabelledCase) -> bytes:

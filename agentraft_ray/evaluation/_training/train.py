@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import json
 import math
@@ -47,8 +48,8 @@ __all__ = ["TrainingResult", "train", "train_verifier"]
 
 _Path = str | os.PathLike[str]
 
-# With fewer right outputs, their quantile is less exact than that of all outputs.
-_MIN_THRESHOLD_LABELS = 50
+# With fewer right outputs, the threshold would often stop twice the intended share, or almost none.
+_MIN_THRESHOLD_LABELS = 30
 _NOT_MEASURED = (
     f"The accuracy was not measured. That needs {MIN_TRAINING_GROUPS} right and "
     f"{MIN_TRAINING_GROUPS} wrong outputs from an audit, known answers or a file."
@@ -69,6 +70,7 @@ class TrainingResult:
         threshold_basis: The outputs that set the threshold, such as "right outputs".
         stopped_share: The share of those outputs that the model does not pass, from 0 to 1.
         cost: The time that the model took for one verdict, as text.
+        scores: The score of each output in the report, in the order of the data.
     """
 
     address: str | None
@@ -79,6 +81,7 @@ class TrainingResult:
     threshold_basis: str
     stopped_share: float
     cost: str
+    scores: tuple[float, ...] = dataclasses.field(repr=False)
 
     def __str__(self) -> str:
         accuracy = f"Results on rows that the scoring weights have not seen:\n{self.report}"
@@ -193,7 +196,8 @@ async def train_verifier(
 def _listed(names: _Path | Sequence[_Path]) -> list[str]:
     if not isinstance(names, str | os.PathLike | Sequence):
         raise InvalidConfig(f"batch, files and inputs must be names, got {type(names).__name__}.")
-    return list(map(os.fspath, [names] if isinstance(names, str | os.PathLike) else names))
+    several = [names] if isinstance(names, str | os.PathLike) else names
+    return [os.fspath(name) for name in several]
 
 
 async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
@@ -313,6 +317,7 @@ async def _measured(
         threshold_basis=basis,
         stopped_share=sum(map(is_stopped, threshold_scores)) / len(threshold_scores),
         cost=trained.cost,
+        scores=tuple(score for _, score in tested),
     )
 
 
