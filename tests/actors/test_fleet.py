@@ -45,6 +45,22 @@ def test_model_is_released_after_its_last_use(requests: int, is_ready: bool, kep
     assert demand.scaling() is None
 
 
+@pytest.mark.parametrize("is_retired", [False, True])
+def test_model_stays_while_another_starts_unless_it_was_replaced(is_retired: bool) -> None:
+    demand = Demand(idle_s=10)
+    demand.use("worker", EngineSettings(model="m"), 0, 0, is_ready=True)
+    if is_retired:
+        demand.retire(0)
+    for now_s in range(101):
+        demand.prolong(now_s)
+        demand.expire(now_s)
+    assert (demand.scaling() is None) == is_retired
+    assert not demand.return_s  # Otherwise two models would keep each other.
+    demand.expire(110)
+    demand.prolong(111)
+    assert demand.scaling() is None
+
+
 def test_live_version_returns_if_a_rollout_dies() -> None:
     demand = Demand(idle_s=2)
     demand.kept = [EngineSettings(model="m")]

@@ -76,9 +76,14 @@ def run_stand_in(role):
 
 
 def report_listen_port():
-    """Report the agent's port before its imports, because the raylet aborts after 15 s."""
+    """Report the agent's ports before its imports, because the raylet aborts after 15 s."""
+    ports = {}
     if (port := option("listen-port")) != "0":
-        path = f"{option('session-dir')}/dashboard_agent_listen_port_{option('node-id')}"
+        ports["dashboard_agent_listen_port"] = port
+    if os.environ.get("RAY_enable_metrics_collection") == "0":  # noqa: SIM112 - Ray's spelling
+        ports |= {"metrics_agent_port": "-1", "metrics_export_port": "-1"}
+    for name, port in ports.items():
+        path = f"{option('session-dir')}/{name}_{option('node-id')}"
         with open(f"{path}.new", "w") as file:
             file.write(port)
         os.rename(f"{path}.new", path)

@@ -7,7 +7,6 @@ import importlib.util
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -43,13 +42,12 @@ from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.ray
 
-IDLE_S = 3
 SHORT = Limits(verifier_timeout_s=8, max_verifier_faults=1)
 
 
 @pytest.fixture(scope="module")
 def cluster(unequal: UnequalCluster) -> Iterator[Cluster]:
-    with Cluster.launch(workers=1, verifiers=1, group_idle_s=IDLE_S) as found:
+    with Cluster.launch(workers=1, verifiers=1, group_idle_s=3) as found:
         yield found
 
 
@@ -155,23 +153,6 @@ def test_generator_shares_the_only_gpu_with_its_judge_and_survives_its_node(
     until(lambda: not unequal.used_gpus())
     (control / "crash").write_text("ValueError: broken weights")
     assert "broken weights" in str(wrap(step, **options).run_sync(Task("", rows[1])).waiting_for)
-
-
-def test_model_stays_while_its_runs_wait_for_another_to_start(
-    unequal: UnequalCluster, cluster: Cluster, rejecting: Callable, tmp_path: Path
-) -> None:
-    first, second = rejecting("apple", gpus=0.5), rejecting("pear", gpus=0.5)
-    (tmp_path / "pear" / "loading").touch()
-    with ThreadPoolExecutor() as threads:
-        verdict = threads.submit(asyncio.run, second.verify(request(deadline_s=300)))
-        until(lambda: "started" in events(tmp_path / "pear"))
-        try:
-            assert asyncio.run(first.verify(request(deadline_s=300))).failure is None
-            time.sleep(2 * IDLE_S)
-            assert status_of(cluster, first).state == "running"
-        finally:
-            (tmp_path / "pear" / "loading").unlink()
-        assert verdict.result().failure is None
 
 
 def test_run_that_waits_for_a_human_keeps_no_gpu(
