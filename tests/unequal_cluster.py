@@ -81,6 +81,8 @@ class UnequalCluster:
                 resources=resources,
                 labels={GPU_ONLY_LABEL: "true"},
                 dashboard_agent_listen_port=free_port(),
+                # In a shared folder, a new node would replace the working directory of the others.
+                runtime_env_dir_name=home.name,
                 **_NODE,
             )
         self.gpu_nodes[node] = home
@@ -163,7 +165,7 @@ def unequal_cluster(
             with mock.patch.dict(
                 os.environ, _caches(place / "cpu"), LEAN_RAY_KEEPS="runtime_env_agent"
             ):
-                nodes.add_node(num_cpus=4, **_NODE)
+                nodes.add_node(num_cpus=4, runtime_env_dir_name="cpu", **_NODE)
             cluster = UnequalCluster(nodes, place, gpu_path)
             cluster.add_gpu_node()
             yield cluster

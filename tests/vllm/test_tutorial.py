@@ -52,7 +52,7 @@ def submit(words: str, folder: Path) -> None:
     blocks = blocks_with(ON_CLUSTER)
     files = [block for block in blocks if block.file_name]
     (job,) = (block for block in blocks if "ray job submit" in block.code and words in block.code)
-    # The nodes share Ray's folder, and would delete each other's copy of an unchanged directory.
+    # A fork server of `lean_ray` may still be in the deleted copy of an unchanged directory.
     (folder / "job").write_text(words)
     follow_tutorial([*files, job], folder, {**os.environ, "PATH": ENVIRONMENT["PATH"]})
 
