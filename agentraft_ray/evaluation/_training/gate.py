@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from agentraft_ray.evaluation._measurement.report import CHANCE, VerifierReport
 from agentraft_ray.evaluation._training.settings import Method
 
-STOPPED_SHARE = 0.1
+_STOPPED_SHARE = 0.1
 # The bootstrap ignores the variance of training, so a gain needs this margin as well.
 _MIN_GAIN = 0.02
+_ENGINE_TOLERANCE = 0.001  # The scores of two engines differ by less than this.
 
 
 def objection(method: Method, report: VerifierReport | None) -> str:
@@ -38,7 +39,8 @@ def pass_threshold(scores: Sequence[float]) -> float:
     0.095
     """
     ordered = sorted(scores)
-    rank = min(len(ordered), math.ceil((1 - STOPPED_SHARE) * (len(ordered) + 1)))
+    rank = min(len(ordered), math.ceil((1 - _STOPPED_SHARE) * (len(ordered) + 1)))
     last_passed = ordered[rank - 1]
-    first_stopped = next((score for score in ordered if score > last_passed), 1.0)
+    higher = (score for score in ordered if score > last_passed)
+    first_stopped = next(higher, min(1.0, last_passed + 2 * _ENGINE_TOLERANCE))
     return 1 - (last_passed + first_stopped) / 2

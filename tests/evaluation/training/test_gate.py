@@ -43,3 +43,7 @@ def test_outputs_of_one_group_are_not_independent_evidence() -> None:
 
 def test_threshold_passes_all_equal_scores() -> None:
     assert pass_threshold([0.2] * 95 + [0.6] * 5) == pytest.approx(0.6)
+
+
+def test_threshold_of_few_labels_stops_higher_scores() -> None:
+    assert 0.79 < 1 - pass_threshold([0.7, 0.75, 0.79] * 6) < 0.795
