@@ -31,7 +31,7 @@ from benchmarks.harness.results import Results
 from benchmarks.self_check import gpu_node
 
 _NAME = "self-check"
-_INSTRUCT: EngineOptions = {"gpus": 0.5, "max_prompt_tokens": 1_024}
+_INSTRUCT: EngineOptions = {"gpus": 0.5, "max_prompt_tokens": 1_024, "max_lora_rank": 16}
 _TOLERANCE, _TOLERANCE_WITH_16_BITS = 0.001, 0.05
 _WAIT_S = 1_800  # This includes the start of a new node.
 _CONCURRENT_RUNS = 4
