@@ -22,7 +22,7 @@ _CHECKPOINTS = "checkpoints"
 _COMPLETE = "complete"  # An empty file, which is written last and deleted first.
 
 
-class Destination:
+class ModelDestination:
     """A folder or the URL of an object store. Its methods block, and raise InvalidConfig.
 
     One run at a time may use an address.
@@ -101,7 +101,7 @@ class Destination:
 class Checkpoints:
     """The numbered checkpoints of one run. Each is a folder, and only the latest is kept."""
 
-    destination: Destination
+    destination: ModelDestination
     folder: str
 
     def save(self, number: int, source: Path) -> None:

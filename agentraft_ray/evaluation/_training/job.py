@@ -14,7 +14,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
     LabelledOutput,
 )
-from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.evaluation._training.destination import ModelDestination
 from agentraft_ray.verifier._addresses import ModelVersion
 from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
@@ -35,7 +35,7 @@ class TrainingJob:
     base: ModelVersion
     base_folder: Path
     folder: Path
-    destination: Destination
+    destination: ModelDestination
     max_prompt_tokens: int | None
     trainer_options: str
 

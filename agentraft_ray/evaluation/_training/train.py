@@ -30,7 +30,7 @@ from agentraft_ray.evaluation._training.dataset import (
     has_labels,
     row_keys,
 )
-from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.evaluation._training.destination import ModelDestination
 from agentraft_ray.evaluation._training.job import Trained, TrainingJob, loading
 from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Method, Settings
 from agentraft_ray.evaluation._training.sources import (
@@ -202,7 +202,7 @@ def _listed(names: _Path | Sequence[_Path]) -> list[str]:
 
 async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
     """Run `train_verifier` with these settings."""
-    destination = Destination(settings.out)
+    destination = ModelDestination(settings.out)
     await in_thread(destination.check)
     sources = await read_sources(settings, store)
     data: ClassData | OutputData = await in_thread(training_data, sources, settings)
@@ -225,7 +225,7 @@ async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
 
 @asynccontextmanager
 async def _job(
-    settings: Settings, method: Method, destination: Destination
+    settings: Settings, method: Method, destination: ModelDestination
 ) -> AsyncIterator[TrainingJob]:
     """Yield a job with a reserved destination, a downloaded base model and a temporary folder."""
     name = settings.model or BASE_MODELS[method]

@@ -9,7 +9,7 @@ import pytest
 
 from agentraft_ray._util.locations import open_location
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.destination import Destination
+from agentraft_ray.evaluation._training.destination import ModelDestination
 from agentraft_ray.verifier import VLLMVerifier, read_cases
 from tests.evaluation.training.tickets import tickets, write_lines
 from tests.verifier.vllm.test_served_models import model
@@ -20,8 +20,8 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return request.getfixturevalue("s3") if request.param == "s3" else str(tmp_path / "out")
 
 
-def started(address: str) -> Destination:
-    (destination := Destination(address)).start()
+def started(address: str) -> ModelDestination:
+    (destination := ModelDestination(address)).start()
     return destination
 
 
