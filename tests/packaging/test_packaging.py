@@ -123,7 +123,7 @@ def test_constraints_pin_every_dependency() -> None:
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     # These are tested in separate environments.
-    apart = {"judge", "lora", "train", "vllm"}
+    apart = {"encoder", "lora", "train", "vllm"}
     extras = {
         name: wanted
         for name, wanted in project["optional-dependencies"].items()
@@ -154,7 +154,7 @@ def test_vllm_requirements_include_project_dependencies() -> None:
     extras = project["optional-dependencies"]
     needed = project["dependencies"] + [
         requirement
-        for name in ("cluster", "grounding", "judge", "train", "vllm-client")
+        for name in ("cluster", "encoder", "grounding", "train", "vllm-client")
         for requirement in extras[name]
     ]
     assert {re.split(r"[^A-Za-z0-9-]", requirement)[0] for requirement in needed} - there == {
