@@ -155,6 +155,11 @@ _PERFORMANCE = Suite(
             "Does a batch run in constant memory, and as fast as Ray Data?",
             ("cluster",),
         ),
+        "slow-rows": Entry(
+            "performance.batch.slow_rows:main",
+            "Does map_dataset keep its slots busy while a few rows are slow?",
+            ("cluster",),
+        ),
         "adaptive": Entry(
             "performance.adaptive.command:main",
             "Does a batch find the right concurrency by itself?",

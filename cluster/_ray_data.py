@@ -25,7 +25,10 @@ __all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]
 
 _log = logging.getLogger("agentraft_ray")
 
-BLOCKS_PER_ACTOR = 4  # Concurrent blocks, so that a slow row does not leave the actor idle.
+# A block stays open until its slowest row has ended. The other blocks wait unread in Ray's object
+# store until `Batch.process` has slots for them.
+BLOCKS_PER_ACTOR = 128
+_START_TIMEOUT_S = 600
 _RETRY_S = 1.0
 
 
@@ -66,7 +69,7 @@ class DatasetStage:
             )
         # Ray stores the arguments of an actor in its own server, and a pickled pipeline may contain
         # keys.
-        return in_blocks(dataset, max_concurrency).map_batches(
+        results = in_blocks(dataset, max_concurrency).map_batches(
             RunPipeline,
             fn_constructor_args=(self, [ray.put(join)]),
             batch_size=None,
@@ -75,10 +78,15 @@ class DatasetStage:
             compute=ray.data.ActorPoolStrategy(
                 size=actors,
                 max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR,
+                max_tasks_in_flight_per_actor=BLOCKS_PER_ACTOR,
                 enable_true_multi_threading=True,
             ),
             num_cpus=0,
         )
+        if actors > 1 and results.context.wait_for_min_actors_s <= 0:
+            # Otherwise, the first actor that starts would receive all blocks of a small input.
+            results.context.wait_for_min_actors_s = _START_TIMEOUT_S
+        return results
 
 
 def in_blocks(dataset: ray.data.Dataset, max_concurrency: int) -> ray.data.Dataset:

@@ -22,6 +22,7 @@ from collections.abc import (
     Iterator,
     Mapping,
     Sequence,
+    Sized,
 )
 from dataclasses import replace as replace_field
 from typing import (
@@ -132,7 +133,7 @@ Params = ParamSpec("Params")
 
 _MAX_INPUTS = 32  # The number of input locations that a batch remembers.
 # The number of driver leases that are checked to find out whether a batch is running.
-_MAX_DRIVERS = 8
+_MAX_DRIVERS = 128
 _MAX_DECISIONS = 32  # The number of concurrent approvals or cancellations.
 _NOTEBOOK_ROWS = 10
 _CANCEL_TRIES = 5
@@ -572,14 +573,20 @@ class AsyncBatch:
 
         Returns:
             The rows with their results, in the form of `to_arrow`. The table has the columns of
-            every version that has run the batch, so that all blocks share one schema.
+            every version that has run the batch, so that all blocks share one schema. Decimals are
+            ``decimal128(38, 18)``, and the column "reason" says if one was rounded.
+
+        Raises:
+            OutputNotEncodable: A decimal has more than 20 digits before the point.
         """
         require_extra("Batch.process", "batch")
 
         async def run(table: BatchTable) -> pa.Table:
             layout, placed = await self._process(table, rows, checked_risks(allow), known, job)
             head = await table.head()
-            columns = ResultColumns(head.columns, version=head.version, bookkeeping=bookkeeping)
+            columns = ResultColumns(
+                head.columns, version=head.version, bookkeeping=bookkeeping, is_block=True
+            )
             entries = await entries_of_block(table, head, placed, job)
             found = await self._rows(table, entries)
             if isinstance(rows, arrow().Table):
@@ -604,26 +611,31 @@ class AsyncBatch:
         job: str,
     ) -> tuple[Layout, list[tuple[InputRow, int]]]:
         runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
-        version, reader = self._checked_version(head, allow), await self._reader(source, head)
+        version = self._checked_version(head, allow)
         known = head.size if known is None else known
+        # Concurrent calls share one set of slots and one table, which groups their writes.
+        limit = self._settings_over(head).max_concurrency
+        table, slots = self._shared.setdefault(
+            (asyncio.get_running_loop(), limit), (table, RowSlots(AdaptiveConcurrency(limit)))
+        )
 
         def on_start(head: Head) -> None:
             _note_input(head, source)
             head.is_source_partial = True
 
-        async with self._driving(table, runner, version, allow, on_start) as head:
-            # Concurrent calls share one set of slots and one table, which groups their writes.
-            limit = head.settings.max_concurrency
-            table, slots = self._shared.setdefault(
-                (asyncio.get_running_loop(), limit), (table, RowSlots(AdaptiveConcurrency(limit)))
-            )
-            chunks = keyed_chunks(reader, table, head)
-            may_repeat = known and head.has_effects and head.settings.id_column is None
-            if may_repeat and "repeated_effects" not in allow:
-                chunks = with_known_columns(self._client.logs, table, chunks)
-            chunks = corrections(self._client.logs, table, chunks, known, job)
-            placed = await BatchDriver(runner, table, head, version).process(chunks, slots)
-            await reader.layout.store(table)
+        async with contextlib.AsyncExitStack() as queued:
+            if isinstance(source, Sized):  # A stream could wait for its rows indefinitely.
+                await queued.enter_async_context(slots.queued_blocks)
+            reader = await self._reader(source, head)
+            async with self._driving(table, runner, version, allow, on_start) as head:
+                chunks = keyed_chunks(reader, table, head)
+                may_repeat = known and head.has_effects and head.settings.id_column is None
+                if may_repeat and "repeated_effects" not in allow:
+                    chunks = with_known_columns(self._client.logs, table, chunks)
+                chunks = corrections(self._client.logs, table, chunks, known, job)
+                driver = BatchDriver(runner, table, head, version)
+                placed = await driver.process(chunks, slots, on_started=queued.aclose)
+                await reader.layout.store(table)
         return reader.layout, placed
 
     async def map_dataset(
@@ -707,7 +719,8 @@ class AsyncBatch:
             await table.create()
         await version.store(table)
         async with Owner(self._client.store, self._client.lease_ttl_s, "batch-") as owner:
-            is_driven = await table.is_driven(stored)
+            ended = await table.ended_drivers(stored)
+            is_driven = len(ended) < len(stored.drivers)
 
             has_new_code = False
 
@@ -720,7 +733,8 @@ class AsyncBatch:
                 head.definition = msgpack.encode(importable_part(runner.compiled))
                 if "mixed_versions" in allow:
                     head.mixed_version = version.id
-                head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
+                others = (driver for driver in head.drivers if driver not in ended)
+                head.drivers = (*others, owner.id)[-_MAX_DRIVERS:]
                 if not is_driven:
                     head.started = (time.time(), head.ended)
                 on_start(head)
@@ -1022,8 +1036,8 @@ class AsyncBatch:
         """Return the Arrow schema of the columns that follow the input's columns in the results.
 
         A batch from `coordinator.batch` derives the schema from its pipeline, even before it runs.
-        Clashes with the names of input columns are known only once it has run. A decimal column
-        is wider than this schema's 29 digits and 9 places if its values need that.
+        Clashes with the names of input columns are known only once it has run. Decimals have
+        the type that `process` returns. In an export, their values determine their places.
 
         Args:
             bookkeeping: See `export`.
@@ -1034,7 +1048,7 @@ class AsyncBatch:
             if self._coordinator is not None:
                 self._configure(head, self._coordinator)
             inputs = (await Layout.read(table)).kinds
-            columns = ResultColumns(columns_in_use(head), bookkeeping=bookkeeping)
+            columns = ResultColumns(columns_in_use(head), bookkeeping=bookkeeping, is_block=True)
             return columns.arranged(inputs).schema()
 
         return await self._call(read)

@@ -14,7 +14,7 @@ import uuid
 from collections import abc
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from decimal import Decimal
+from decimal import ROUND_HALF_EVEN, Context, Decimal
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
@@ -23,6 +23,7 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.instances import is_data_class, json_value
 from agentraft_ray._values.shapes import Shape, kind_of
+from agentraft_ray.errors import OutputNotEncodable
 
 ITEM = ""
 """The name of a list's only part."""
@@ -51,6 +52,8 @@ _WRITTEN_AS_TEXT = ("text", "decimal", "date")  # Release 0.4 has stored them al
 _NUMBERS = (int, float, Decimal, type(None))
 _MAX_DEPTH = 6
 _MIN_SCALE = 9  # BigQuery's NUMERIC has as many places. Most tables then share one schema.
+_BLOCK_DIGITS, _BLOCK_SCALE = 38, 18
+_ROUNDED = f"A decimal was rounded to {_BLOCK_SCALE} places. rows() returns it exactly."
 MISFIT = "The output does not fit its columns. rows() returns all of it."
 _UNCOMPUTED = "Computed fields are empty. Export from the program that defines their classes."
 
@@ -61,7 +64,8 @@ class ColumnType:
 
     Attributes:
         name: A value of `SCALARS`, "record", "list", "json" for any data, "any" for data whose text
-            needs no quotes, "null" if no value is known, or "excluded" for a field to leave out.
+            needs no quotes, "null" if no value is known, "excluded" for a field to leave out, or
+            "fixed" for a decimal whose type does not depend on its values.
         parts: The fields of a record, or the `ITEM` of a list.
         is_computed: Whether the value is a property of its record, and is not stored.
         scale: The decimal places of the decimals that `fitted` has seen.
@@ -114,6 +118,11 @@ class ColumnType:
             return ColumnType("float")
         return ColumnType("text" if names <= {*_WRITTEN_AS_TEXT} else "json")
 
+    def for_blocks(self) -> ColumnType:
+        """Return this type with decimals that have the same Arrow type in every table."""
+        parts = {key: part.for_blocks() for key, part in self.parts.items()}
+        return replace(self, name="fixed" if self.name == "decimal" else self.name, parts=parts)
+
     def fitted(self, value: Any, source: Any, problems: set[str]) -> Any:
         """Return plain data as a cell. A part of another type becomes None.
 
@@ -121,6 +130,9 @@ class ColumnType:
             value: The plain data.
             source: The same value with its classes, if they are known.
             problems: Receives a note for any value that is missing from the cell.
+
+        Raises:
+            OutputNotEncodable: A number is too large for a "fixed" decimal.
         """
         if value is None or self.name in ("json", "any"):
             return value
@@ -135,7 +147,7 @@ class ColumnType:
             pairs = zip(items, sources, strict=True)
             return [self.parts[ITEM].fitted(*pair, problems) for pair in pairs]
         with contextlib.suppress(ValueError, OverflowError):
-            return self._fitted_scalar(value)
+            return self._fitted_scalar(value, problems)
         problems.add(MISFIT)
         return None
 
@@ -152,7 +164,7 @@ class ColumnType:
             problems.add(MISFIT)
         return cells | others  # Only JSON can show the others.
 
-    def _fitted_scalar(self, value: Any) -> Any:
+    def _fitted_scalar(self, value: Any, problems: set[str]) -> Any:
         match self.name, SCALARS.get(type(value)):
             case "text", own if own in _WRITTEN_AS_TEXT:
                 return json_value(value)
@@ -165,6 +177,8 @@ class ColumnType:
                 self.scale = max(self.scale, -int(number.as_tuple().exponent))  # NaN raises.
                 self.digits = max(self.digits, number.adjusted() + 1)
                 return number
+            case "fixed", "decimal" | "int" | "float" if Decimal(value).is_finite():
+                return _rounded(Decimal(str(value)), problems)
             case name, own if name == own and (name != "int" or -(2**63) <= value < 2**63):
                 return value
         raise ValueError(value)
@@ -212,6 +226,8 @@ class ColumnType:
                 return pa.list_(self.parts[ITEM].arrow_type())
             case "record":
                 return pa.struct([(key, part.arrow_type()) for key, part in self.shown.items()])
+            case "fixed":
+                return pa.decimal128(_BLOCK_DIGITS, _BLOCK_SCALE)
             case "decimal" if self.digits + self._arrow_scale <= 38:
                 return pa.decimal128(38, self._arrow_scale)
             case "decimal" if self.digits + self._arrow_scale <= 76:
@@ -235,6 +251,20 @@ class ColumnType:
         return (
             cell_text(cell) if self.name == "any" or self.digits + self._arrow_scale > 76 else cell
         )
+
+
+def _rounded(number: Decimal, problems: set[str]) -> Decimal:
+    context = Context(prec=_BLOCK_DIGITS, rounding=ROUND_HALF_EVEN, traps=[])
+    rounded = number.quantize(Decimal(f"1E-{_BLOCK_SCALE}"), context=context)
+    if rounded.is_nan():
+        raise OutputNotEncodable(
+            f"A decimal in a block must have at most {_BLOCK_DIGITS - _BLOCK_SCALE} digits before "
+            f"the point, got {number}. The results are stored. Correct the row, or read them with "
+            "export() or to_ray(), which use wider decimals."
+        )
+    if rounded != number:
+        problems.add(_ROUNDED)
+    return rounded
 
 
 def plain(value: Any) -> Any:

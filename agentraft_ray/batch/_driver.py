@@ -179,8 +179,13 @@ class BatchDriver:
 
         await self._supervised(run())
 
-    async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
-        """Run exactly the given rows, one per slot, and return them with their batch positions."""
+    async def process(
+        self, chunks: _Chunks, slots: RowSlots, on_started: Callable[[], Awaitable[None]]
+    ) -> list[tuple[InputRow, int]]:
+        """Run exactly the given rows, one per slot, and return them with their batch positions.
+
+        `on_started` is awaited once no row waits for a slot any longer.
+        """
         rows: list[tuple[InputRow, int]] = []
 
         async def run() -> None:
@@ -197,6 +202,7 @@ class BatchDriver:
                     await self._start(block)
                     block = []
             await self._start(block)
+            await on_started()
             await self._drain()
 
         self._slots, self._concurrency = slots, slots.rule

@@ -30,7 +30,7 @@ from agentraft_ray.batch._column_types import (
     type_of_shape,
 )
 from agentraft_ray.batch._results import BatchRow
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, OutputNotEncodable
 
 __all__ = [
     "Record",
@@ -139,6 +139,7 @@ class ResultColumns:
     Args:
         outputs: The output columns of the batch, from `merged`.
         version: The pipeline version that last ran the batch.
+        is_block: Whether the table is one of several that must have the same schema.
     """
 
     def __init__(
@@ -148,8 +149,12 @@ class ResultColumns:
         *,
         version: str = "",
         bookkeeping: bool = False,
+        is_block: bool = False,
     ) -> None:
-        parse = ColumnType.parse
+        def parse(text: str) -> ColumnType:
+            kind = ColumnType.parse(text)
+            return kind.for_blocks() if is_block else kind
+
         fields = {name: parse(outputs[name]) for name in _fields(outputs)}
         whole = parse(outputs.get(_OUTPUT, "json"))
         self._output = ColumnType("record", fields) if fields else whole
@@ -199,6 +204,13 @@ class ResultColumns:
 
     def values(self, row: BatchRow, steps: Sequence[Any] = ()) -> list[Any]:
         """Return the nested cells of a row. Missing or mistyped fields become None."""
+        try:
+            return self._values(row, steps)
+        except OutputNotEncodable as error:
+            name = f"at position {row.position}" if row.id is None else repr(row.id)
+            raise OutputNotEncodable(f"Row {name}: {error}") from None
+
+    def _values(self, row: BatchRow, steps: Sequence[Any]) -> list[Any]:
         output, problems = plain(row.output), set[str]()
         cell, has_fields = (
             self._output.fitted(output, row.output, problems),

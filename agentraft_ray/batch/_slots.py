@@ -9,6 +9,8 @@ from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 
 __all__ = ["RowSlots"]
 
+_QUEUED_BLOCKS = 2  # One block is read while the previous block takes its slots.
+
 
 class RowSlots:
     """A first-in, first-out semaphore whose size is the current limit of `rule`.
@@ -16,11 +18,14 @@ class RowSlots:
     Attributes:
         turn: Held while a block of rows takes its slots. Otherwise concurrent blocks would end
             together and leave the slots empty.
+        queued_blocks: Held from the reading of a block until all its rows have started. Further
+            blocks stay unread, so they take no memory as Python objects.
     """
 
     def __init__(self, rule: AdaptiveConcurrency) -> None:
         self.rule = rule
         self.turn = asyncio.Lock()
+        self.queued_blocks = asyncio.Semaphore(_QUEUED_BLOCKS)
         self._taken = 0
         self._queue: deque[asyncio.Future[None]] = deque()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import os
 import signal
@@ -52,6 +53,17 @@ def kill_stage(tally: Path) -> None:
             tally.with_name("killed").touch()
 
 
+async def wait_for_fast_rows(ctx: StepContext) -> int:
+    done = Path(ctx.task.inputs["done"])
+    if ctx.task.inputs["id"] % 2:
+        (done / str(ctx.task.id)).touch()
+    else:
+        async with asyncio.timeout(120):
+            while len(list(done.iterdir())) < 12:
+                await asyncio.sleep(0.05)
+    return 1
+
+
 PIPELINE = Pipeline([Step("reply", reply)], "tickets")
 
 
@@ -95,6 +107,19 @@ def test_every_row_runs_once_when_ray_retries_its_task(cluster: Cluster, tmp_pat
         )
     assert len(executions(tally)) == 300
     assert (batch.status().succeeded, batch.status().total) == (300, 301)
+
+
+@pytest.mark.parametrize(("actors", "slots"), [(1, 13), (2, 10)])
+def test_slow_rows_leave_no_slot_idle(
+    actors: int, slots: int, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each of 12 blocks has a row that waits until a row of every block has run."""
+    monkeypatch.setattr("agentraft_ray.cluster._ray_data.rows_per_block", lambda _: 2)
+    rows = pa.table({"id": range(24), "done": [str(tmp_path)] * 24})
+    with wrap(Step("wait", wait_for_fast_rows, max_retries=0), cluster=cluster) as coordinator:
+        batch = coordinator.batch(name=uuid.uuid4().hex, id_column="id", max_concurrency=slots)
+        results = batch.map_dataset(ray.data.from_arrow(rows), actors=actors).take_all()
+    assert [row["status"] for row in results] == ["succeeded"] * 24
 
 
 def test_invalid_arguments_are_rejected(cluster: Cluster) -> None:

@@ -832,10 +832,12 @@ class BatchTable:
 
     async def is_driven(self, head: Head) -> bool:
         """Return True if any process is running the batch."""
-        for owner in reversed(head.drivers):
-            if await self._logs.store.lease_alive(owner):
-                return True
-        return False
+        return len(await self.ended_drivers(head)) < len(head.drivers)
+
+    async def ended_drivers(self, head: Head) -> list[str]:
+        """Return the batch's drivers whose leases have ended."""
+        alive = await asyncio.gather(*map(self._logs.store.lease_alive, head.drivers))
+        return [owner for owner, is_alive in zip(head.drivers, alive, strict=True) if not is_alive]
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at the given positions, skipping positions that do not exist."""
