@@ -47,6 +47,9 @@ _QUIET = {"enable_access_log": False, "log_level": "WARNING"}
 _PACKING = {"runtime_env": {"env_vars": {"RAY_SERVE_USE_PACK_SCHEDULING_STRATEGY": "1"}}}
 _DRAIN_POLL_S, _DRAIN_TIMEOUT_S = 0.5, 120.0
 _HEALTH_CHECK_S = 2.0
+# Requests queue in vLLM. Once Ray Serve has found a replica full, it can leave most of its slots
+# idle while requests wait. Batches and verifier actors limit the requests that they send.
+_MAX_ONGOING_REQUESTS = 16_384
 _METRICS_INTERVAL_S, _LOOK_BACK_S = 1.0, 3.0
 
 
@@ -149,7 +152,7 @@ def deploy(registry: Registry, server: EngineSettings, scaling: Scaling, cpus: f
             Replica,
             name=_DEPLOYMENT,
             autoscaling_config=autoscaling,
-            max_ongoing_requests=max(server.max_requests, 2 * scaling.target_queue_depth),
+            max_ongoing_requests=_MAX_ONGOING_REQUESTS,
             max_constructor_retry_count=MAX_STARTS,
             graceful_shutdown_timeout_s=_DRAIN_TIMEOUT_S,
             graceful_shutdown_wait_loop_s=_DRAIN_POLL_S,
