@@ -153,7 +153,8 @@ class Limits:
             operator.
         max_verifier_faults: The number of consecutive verifier failures on one output after which
             the run waits: for the verifier after an outage, and otherwise for a human.
-        verifier_timeout_s: The time limit for one verdict.
+        verifier_timeout_s: The time limit for one verdict. The default rises to twice the time
+            limit of a judge's request, such as on the flex tier.
         verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each
             further failure.
         verifier_wait_s: The longest pause requested by a verifier that `run` waits through. It

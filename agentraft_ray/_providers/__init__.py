@@ -48,6 +48,7 @@ from agentraft_ray._providers.registry import (
     secrets_of,
 )
 from agentraft_ray._providers.responses.reasoning import without_reasoning
+from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import brief
@@ -164,10 +165,11 @@ async def call(
                 await connections.client(key, make)
         except Exception as error:  # noqa: BLE001 - an SDK may reject its settings with any exception
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
-        endpoint, left_s = (
-            connections.endpoint(config.endpoint, config.limits),
-            max(0.0, left_s - (time.monotonic() - started)),
-        )
+        # A tier has a capacity of its own, so it has its own connections and breaker.
+        tier = requested_tier(config.options)
+        name = f"{config.endpoint} ({tier})" if tier else config.endpoint
+        endpoint = connections.endpoint(name, config.limits)
+        left_s = max(0.0, left_s - (time.monotonic() - started))
         return await endpoint.ask(
             connections.guard, attempt, left_s, config.limit_names, max_tokens
         )

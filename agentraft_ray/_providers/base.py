@@ -147,7 +147,7 @@ class ProviderConfig:
     @cached_property
     def traits_key(self) -> str:
         """The key of the learned request options. A server may reject only some schemas."""
-        if self.reply == VERDICT:
+        if self.reply == VERDICT and not self.options:
             return self.endpoint
         return f"{self.endpoint} {self.reply.schema_json} {self.options_json}"
 

@@ -58,10 +58,15 @@ class GeminiClient:
     ) -> Completion | VerifierFault:
         """Send one request. The caller enforces `timeout_s`."""
         contents = user if isinstance(user, str) else list(map(self._part, user))
+        settings = self._settings(config, traits).model_copy(
+            update={"system_instruction": system or None}
+        )
         response = await self._sdk.aio.models.generate_content(
-            model=config.model, contents=contents, config=self._settings(config, traits, system)
+            model=config.model, contents=contents, config=settings
         )
         body = response.model_dump(by_alias=True, warnings=False)
+        if usage := body.get("usageMetadata"):  # The SDK's type lacks the tier that the body has.
+            usage["serviceTier"] = response.sdk_http_response.headers.get("x-gemini-service-tier")
         return read(partial(completion_of, "gemini"), body, config.endpoint)
 
     async def close(self) -> None:
@@ -74,13 +79,12 @@ class GeminiClient:
             return self._types.Part.from_text(text=part)
         return self._types.Part.from_bytes(data=part.data, mime_type=part.media_type)
 
-    def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
+    def _settings(self, config: ProviderConfig, traits: ModelTraits) -> Any:
         """Return cached SDK settings, because validating them is slower than a request."""
-        key = (traits, config, system)
+        key = (traits, config)
         found = self._configs.get(key)
         if found is None:
             own = self._types.GenerateContentConfig(
-                system_instruction=system or None,
                 max_output_tokens=config.output_token_limit(traits),
                 temperature=config.temperature if traits.temperature else None,
                 response_mime_type=None

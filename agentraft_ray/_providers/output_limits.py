@@ -9,6 +9,8 @@ FIRST_TOKENS = 4_096
 _MAX_TOKENS = 128_000
 _MIN_TOKENS = 256
 _GROWTH = 4
+_MIN_LOOP_CHARS = 200
+_CUT_CHARS = 16  # The cut may split a character, and a server may close the reply's brackets.
 _LIMIT_NAME = re.compile(
     r"(?i)max(?:imum)?[_ ]?(?:completion|output|new)?[_ ]?tokens|output tokens|in the completion"
 )
@@ -20,6 +22,21 @@ _CONTEXT = re.compile(r"(?i)(?:context (?:length|window|size)|max_model_len)\D{0
 def rejects_output_limit(message: str) -> bool:
     """Return whether a server's error is about the value of the output limit."""
     return bool(_LIMIT_NAME.search(message) and _EXCESS.search(message))
+
+
+def ends_in_loop(text: str) -> bool:
+    """Return whether a cut-off text ends in a loop.
+
+    A loop fills the last quarter or three quarters of the text, with white space or with at least
+    three copies of one passage.
+    """
+    for start in (3 * len(text) // 4, len(text) // 4):
+        tail = text[start:-_CUT_CHARS]
+        period = tail.find(tail[: 2 * len(tail) // 3], 1)
+        is_periodic = period > 0 and tail[period:] == tail[:-period]
+        if len(tail) >= _MIN_LOOP_CHARS and (is_periodic or tail.isspace()):
+            return True
+    return False
 
 
 @dataclass

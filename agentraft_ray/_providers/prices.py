@@ -42,6 +42,9 @@ _STANDARD_TIERS = frozenset(
     {"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"}
 )
 
+# Google and AWS charge half the standard price for tokens on the flex tier. The catalogue lacks it.
+_HALF_PRICE_SELLERS = ("google", "aws")
+
 PriceTable = Mapping[str, Price]
 """Prices by model name, or by ``provider:model``."""
 
@@ -179,12 +182,17 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         found = catalogue.calc_price(used, model, price_context=context or None, **_seller(usage))
     except (LookupError, ValueError):
         return None
+    share = 1.0
     if context and not _has_variant(found, context):
-        return None
+        is_flex = context == {"service_tier": "flex"} and found.provider.id in _HALF_PRICE_SELLERS
+        if not is_flex or extras:
+            return None
+        share = 0.5
     # The catalogue ignores the units for which a model has no price.
     if any(getattr(found.model_price, price, None) is None for _, price, _ in extras):
         return None
-    return float(found.total_price) or None  # The catalogue returns 0 for a model without a price.
+    # The catalogue returns 0 for a model without a price.
+    return share * float(found.total_price) or None
 
 
 def _seller(usage: ModelUsage) -> dict[str, str]:
@@ -233,7 +241,8 @@ _MIN_BYTES_PER_TOKEN = 3
 class Billing:
     """The cost calculator for one model. The user's prices override list prices.
 
-    `max_tokens` is the default limit on output tokens.
+    `max_tokens` is the default limit on output tokens. The requested `tier` applies unless a reply
+    reports another.
     """
 
     def __init__(
@@ -243,12 +252,14 @@ class Billing:
         max_tokens: int,
         prices: PriceTable | None,
         base_url: str | None = None,
+        tier: str | None = None,
     ) -> None:
         self._provider = provider
         self._model = model
         self._max_tokens = max_tokens
         self._prices = checked_prices(prices)
         self._base_url = base_url
+        self._tier = tier
 
     async def max_cost(
         self, prompt: str, max_tokens: int | None = None, file_tokens: int = 0
@@ -294,7 +305,7 @@ class Billing:
                 self._provider,
                 answer.model,
                 *tokens,
-                answer.service_tier,
+                answer.service_tier or self._tier,
                 self._base_url,
                 self._model,
                 usd=reported.usd if reported else None,

@@ -52,7 +52,7 @@ from agentraft_ray.pipeline._pipeline import child_pipeline, reads_goal
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier._checks import checks_in
-from agentraft_ray.verifier._combined import may_call_model
+from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.callable import CallableVerifier
@@ -443,10 +443,13 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 is_certified=step.bound is not None,
                 shape=output.shape.encode(),
                 prompts=() if step.goal else step.prompt_texts,
-                placeholders=step.prompt.placeholders if step.prompt else (),
+                placeholders=step.prompt.placeholders
+                if step.prompt and step.prompt.template
+                else (),
             )
         )
     own = tuple(map(_own_identity, pipeline.block))
+    step_verifiers = [as_verifier(step.verifier) for step in pipeline.block if step.verifier]
     policies = Policies(
         verifier.identity,
         retry.base_delay,
@@ -460,7 +463,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         limits.max_claims,
         limits.max_verifier_faults,
         limits.verifier_retry_delay_s,
-        limits.verifier_timeout_s,
+        verdict_timeout_s(limits.verifier_timeout_s, verifier, *step_verifiers),
         _MAX_INLINE_BYTES,
         host_times_steps=True,
         verifier_hold_s=_VERIFIER_HOLD_S,

@@ -35,6 +35,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Cost, FaultKind, VerdictKind, VerificationResult
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._combined import verdict_timeout_s
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, flaw_of
 
 __all__ = ["DeclaredEffect", "Guard", "RuleOutcome", "RuleVerdict", "blocked_error", "effect_of"]
@@ -173,7 +174,7 @@ class _VerifierRule:
             step,
             snapshot(call.arguments),
             trace.history,
-            deadline_s=timeout_s,
+            deadline_s=verdict_timeout_s(timeout_s, self.verifier),
             calls=trace.calls,
         )
         with unmetered():

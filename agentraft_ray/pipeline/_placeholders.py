@@ -7,16 +7,36 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from agentraft_ray._values.content import fields_of
-from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._task import Task
 
 # Braces around quotes or line breaks are text, so examples in JSON need no escapes.
-PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
+_OWN = r"""\{(?P<double>\{)? *(?P<name>\w[^{}"\n]*?) *\}(?(double)\})"""
+_FOREIGN = (
+    r"\{%[-+]?\s*\w[^%]*%\}",  # a statement of Jinja or Liquid
+    r"\{#[^#]*#\}",  # a comment of Jinja
+    r"\{\{[-~]?\s*[#/^>!&.$]?\s*\w++(?!\s*:)[^{}]*\}\}",  # Jinja, Handlebars or Go
+    r"""\{[A-Za-z_][\w.]*[\[(]"[^{}\n]*\}""",  # an f-string without its prefix
+    r"%\(\w+\)[sdrf]",
+)
+PLACEHOLDER = re.compile(rf"(?P<escape>\\)?(?:{'|'.join((_OWN, *_FOREIGN))})")
 
 
-def names_in(template: str) -> tuple[str, ...]:
-    """Return the distinct contents of a template's placeholders, in order."""
-    return tuple(dict.fromkeys(it[3] for it in PLACEHOLDER.finditer(template) if not it[1]))
+def names_in(template: str, argument: str = "prompt") -> tuple[str, ...]:
+    """Return the distinct contents of a template's placeholders, in order.
+
+    Raises:
+        InvalidConfig: The text of `argument` has the syntax of another template language.
+    """
+    active = [found for found in PLACEHOLDER.finditer(template) if not found["escape"]]
+    for found in active:
+        if not found["name"]:
+            raise InvalidConfig(
+                f"{argument} must have only placeholders such as {{text}}, got {found[0]!r:.100}, "
+                "which would not be filled in. Compute the text in a prompt function or an "
+                "earlier step. For literal text, put a backslash before it."
+            )
+    return tuple(dict.fromkeys(found["name"] for found in active))
 
 
 def path_of(placeholder: str, steps: Collection[str], inputs: Collection[str]) -> list[str]:

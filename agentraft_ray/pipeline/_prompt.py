@@ -29,7 +29,8 @@ class Prompt(TypedFunction):
         system: The system prompt as its author wrote it, or "".
         output: The output type or JSON Schema.
         models: The names in `model=`. It is empty if only a `Vote` names the models.
-        placeholders: The distinct placeholders of the template, such as ``order.id``, in order.
+        placeholders: The distinct placeholders of the template and the system prompt, such as
+            ``order.id``, in order.
 
     >>> from agentraft_ray import llm
     >>> prompt = llm("Is {order.id} in {text}?", output=bool, model="openai:MODEL")

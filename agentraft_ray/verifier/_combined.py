@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from agentraft_ray._util.members import id_of
+from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.verifier.base import Verifier, settable
 
@@ -20,7 +21,10 @@ __all__ = [
     "may_call_model",
     "member_id",
     "members_with",
+    "verdict_timeout_s",
 ]
+
+_DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 
 
 class CombinedVerifier(Verifier):
@@ -46,6 +50,10 @@ class CombinedVerifier(Verifier):
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""
         return tuple(dict.fromkeys(line for part in self._parts() for line in part.missing()))
+
+    def needed_time_s(self) -> float:
+        """Return the longest time that a member needs."""
+        return max((part.needed_time_s() for part in self._parts()), default=0.0)
 
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
@@ -86,3 +94,10 @@ def may_call_model(verifier: Verifier) -> bool:
     if isinstance(verifier, CombinedVerifier):
         return any(map(may_call_model, verifier._parts()))
     return any(map(verifier.uses_model, Criticality))
+
+
+def verdict_timeout_s(limit_s: float, *verifiers: Verifier) -> float:
+    """Return the user's `Limits.verifier_timeout_s`, or else a limit that suits the verifiers."""
+    if limit_s != _DEFAULT_TIMEOUT_S:
+        return limit_s
+    return max(limit_s, *(verifier.needed_time_s() for verifier in verifiers))

@@ -29,7 +29,7 @@ class Rubric:
                 f"rubric must be a string, got {type(text).__name__}. Join a list of criteria "
                 "with newlines."
             )
-        self._names = names_in(text)
+        self._names = names_in(text, "rubric")
         self.identity = f", rubric={digest(text.encode()).hex()}" if text else ""
         self.instruction = text and (
             "The output must also satisfy this rubric. Reject it if it does not:\n"
@@ -57,7 +57,7 @@ def _title(name: str) -> str:
 
 
 def _reference(found: re.Match[str]) -> str:
-    return found[0][1:] if found[1] else f"(see {_title(found[3])})"
+    return found[0][1:] if found["escape"] else f"(see {_title(found['name'])})"
 
 
 NO_RUBRIC = Rubric()

@@ -276,9 +276,9 @@ def undecided(failure: VerifierFault, problem: str, **facts: Any) -> Verificatio
     return result(f"{problem} ({failure.kind.value}): {failure.message}", failure=failure, **facts)
 
 
-def time_limit_s(request: VerifyInput) -> float:
+def time_limit_s(request: VerifyInput, needed_s: float = 0.0) -> float:
     """Return the timeout of a verdict in seconds, or the default timeout without a deadline."""
-    return _DEADLINE_S if request.deadline_s is None else request.deadline_s
+    return max(_DEADLINE_S, needed_s) if request.deadline_s is None else request.deadline_s
 
 
 def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
@@ -642,6 +642,10 @@ class Verifier(ABC):
         On a cluster, these servers are started before the first verdict.
         """
         return ()
+
+    def needed_time_s(self) -> float:
+        """Return the seconds that a verdict may need. It raises the default time limit."""
+        return 0.0
 
     def uses_model(self, criticality: Criticality) -> bool:
         """Return whether steps of this criticality are verified by more than fixed rules.

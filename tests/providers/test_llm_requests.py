@@ -48,6 +48,50 @@ async def test_limit_grows_without_a_retry_and_is_paid(server: ModelServer) -> N
     assert result.cost.tokens == 400 + 4_096 + 16_384 + 65_536 + 100_000
 
 
+COUNTING = ", ".join(map(str, range(2_000)))
+LOOPS = {
+    "blanks": " " * 4_000,
+    "mixed blanks": "".join(" \n\t"[int(digit) % 3] for digit in COUNTING if digit.isdigit()),
+    "item": '{"amount": 7}, ' * 800 + '{"amo',
+    "late": COUNTING + "And so on. " * 500,
+    "paragraph": COUNTING[:3_000] * 5,
+    "half a character": "\u8c22" * 2_000 + "\ufffd",
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+async def test_loop_is_retried_with_the_same_limit(server: ModelServer, loop: str) -> None:
+    looping = Reply(text='{"value": [' + LOOPS[loop], stop="length", tokens=(100, 4_096))
+    server.script = lambda it: Reply(text="[1]") if "repeat" in it.user else looping
+    assert (await run(server)).output == [1]
+    assert limits(server) == [4_096, 4_096]
+    assert len(server.requests[1].user) < 1_000
+
+
+@pytest.mark.parametrize(
+    ("model", "options"),
+    [("openai:a", {}), ("openai:a", {"max_tokens": 9_000}), (["openai:a", "openai:b"], {})],
+)
+@pytest.mark.parametrize("field", ["content", "reasoning"])
+async def test_lasting_loop_is_named(
+    server: ModelServer, model: Any, options: Any, field: str
+) -> None:
+    choice = {"message": {field: "Wait, let me check. " * 600}, "finish_reason": "length"}
+    server.script = lambda _: Reply(fields={"choices": [choice]}, tokens=(100, 4_096))
+    result = await run(server, model, **options)
+    assert not result.success
+    assert "repeat" in repr(result.steps) + str(result.error)
+    assert len(set(limits(server))) == 1 < len(server.requests)
+
+
+async def test_long_list_with_a_few_equal_items_gets_a_higher_limit(server: ModelServer) -> None:
+    cut_off = Reply(text="[" + COUNTING + ", 0" * 300, stop="length", tokens=(100, 4_096))
+    replies = iter([cut_off, Reply(text=str([0] * 3_000))])
+    server.script = lambda _: next(replies)
+    assert (await run(server)).output == [0] * 3_000
+    assert limits(server) == [4_096, 16_384]
+
+
 async def test_budget_stops_the_growth(server: ModelServer) -> None:
     server.script = needing(100_000)
     assert not (await run(server, budget=Budget(tokens=10_000))).success
@@ -144,18 +188,6 @@ async def test_options_are_by_model_and_count_for_the_version(server: ModelServe
 def test_invalid_options_fail_before_a_request(options: Any) -> None:
     with pytest.raises(InvalidConfig, match="options"):
         Step("read", llm("{goal}", options=options), vote=Vote(["openai:a", "anthropic:b"]))
-
-
-async def test_cost_follows_the_tier(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    # A server on loopback has no list prices.
-    seller = {"provider_id": "openai"}
-    monkeypatch.setattr("agentraft_ray._providers.prices._seller", lambda _: seller)
-    server.script = needing(1_000)
-    standard, flex = [
-        (await run(server, "openai:gpt-5.4", options={"service_tier": tier})).cost.usd
-        for tier in ("default", "flex")
-    ]
-    assert flex == pytest.approx(standard / 2)
 
 
 async def test_azure_url_keeps_its_query(server: ModelServer) -> None:

@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote, urlsplit
 from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._providers.tiers import requested_tier
 
 # The format of each operation, and the fields of which its JSON body has at least one.
 _OPERATIONS: dict[str, tuple[Wire | None, tuple[str, ...]]] = {
@@ -101,8 +102,7 @@ def model_request(
             return None
         provider, operation = "anthropic" if "anthropic_version" in body else "gemini", ending[1:]
         is_streamed, wire = ending.startswith(":stream"), _google_wire(ending, body, parts.query)
-    tier = body.get("service_tier") or body.get("serviceTier")
-    tier = tier.get("type") if isinstance(tier, dict) else tier
+    tier = requested_tier(body)
     if wire == "invoke_model":
         tier = headers.get("x-amzn-bedrock-service-tier", tier)
     return ModelRequest(

@@ -49,7 +49,8 @@ def read_chat(body: Json) -> ModelResponse:
         usage=usage,
         error=error_in(body) or error_in(choices[0]),
         detail=refusal,
-        has_thinking=_has_thinking(message),
+        has_thinking=bool(_thinking(message)),
+        thinking=_thinking(message),
     )
 
 
@@ -65,9 +66,9 @@ def _text(content: Any) -> str:
     return "".join(part.get("text") or "" for part in content or ())
 
 
-def _has_thinking(message: Json) -> bool:
+def _thinking(message: Json) -> str:
     # Ollama and vLLM use `reasoning`, and llama.cpp uses `reasoning_content`.
-    return bool(message.get("reasoning") or message.get("reasoning_content"))
+    return str(message.get("reasoning") or message.get("reasoning_content") or "")
 
 
 def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
@@ -139,7 +140,7 @@ class ChatStream:
         message = {
             "content": "".join([_text(delta.get("content") or "") for delta in self._deltas]),
             "refusal": "".join([delta.get("refusal") or "" for delta in self._deltas]),
-            "reasoning": any(map(_has_thinking, self._deltas)),
+            "reasoning": "".join(map(_thinking, self._deltas)),
             "tool_calls": self._calls(),
         }
         reason = first_incomplete(list(self._reasons.values()))

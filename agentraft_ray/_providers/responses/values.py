@@ -190,6 +190,7 @@ class ModelResponse:
         error: The error inside the response or stream.
         detail: The provider's explanation for an incomplete response.
         has_thinking: Whether the response contains reasoning.
+        thinking: The text of that reasoning, in a response of Chat Completions.
     """
 
     reason: str | None
@@ -201,6 +202,7 @@ class ModelResponse:
     error: ResponseError | None = None
     detail: str = ""
     has_thinking: bool = False
+    thinking: str = ""
 
     @property
     def stop(self) -> StopReason:

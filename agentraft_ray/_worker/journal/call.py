@@ -53,6 +53,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier._combined import verdict_timeout_s
 from agentraft_ray.verifier._model_waits import around_model_waits, ask_when_ready
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 
@@ -459,7 +460,7 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         output,
         history_of(ctx),
         ctx.attempt,
-        limits.verifier_timeout_s,
+        verdict_timeout_s(limits.verifier_timeout_s, verifier),
         calls=await call.execution.trace(),
         arguments=decode_output(recorded.data) if recorded and recorded.data else {},
     )

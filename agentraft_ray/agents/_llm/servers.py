@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from agentraft_ray._providers import PROVIDERS, check_base_url
+from agentraft_ray._providers.options import check_entry
 from agentraft_ray._providers.registry import server_address, split_model
 from agentraft_ray.errors import InvalidConfig
 
@@ -80,16 +81,6 @@ class Servers:
             if isinstance(given, Mapping)
             for entry in given
         ]
-
-
-def check_entry(argument: str, entry: str, models: Collection[str]) -> None:
-    """Raise InvalidConfig if an entry of a dict by model applies to none of a step's models."""
-    if not any(entry in (model, split_model(model)[0]) for model in models):
-        raise InvalidConfig(
-            f"Each entry of {argument} must name one of the step's models "
-            f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct or remove "
-            "the entry."
-        )
 
 
 def _lookup(given: ByModel, model: str) -> tuple[str, str | None]:

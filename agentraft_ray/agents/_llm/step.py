@@ -25,8 +25,11 @@ from agentraft_ray._providers import (
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import VLLM
 from agentraft_ray._providers.connections import loop_connections
-from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
+from agentraft_ray._providers.options import RequestOptions, thinking_budget
+from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit, ends_in_loop
 from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
+from agentraft_ray._providers.responses.values import IncompleteResponse
+from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
@@ -36,14 +39,14 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._llm.engines import SelfHostedModels
-from agentraft_ray.agents._llm.options import RequestOptions, thinking_budget
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import (
     check_attached,
     check_names,
-    check_template,
+    placeholders_of,
     render,
+    render_system,
 )
 from agentraft_ray.agents._prompts import with_decoded_media
 from agentraft_ray.agents.adapter import as_final_error, correction
@@ -55,9 +58,9 @@ from agentraft_ray.errors import (
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.pipeline._placeholders import names_in
+from agentraft_ray.pipeline._placeholders import PLACEHOLDER
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
-from agentraft_ray.taxonomy import FaultKind
+from agentraft_ray.taxonomy import ErrorType, FaultKind
 from agentraft_ray.verifier._engine_settings import EngineOptions
 from agentraft_ray.verifier._model_waits import around_model_waits
 
@@ -84,7 +87,7 @@ def llm(
     base_url: str | Mapping[str, str] | None = None,
     api_key: str | Mapping[str, str] | None = None,
     region: str | None = None,
-    timeout_s: float = 600.0,
+    timeout_s: float = FLEX_TIMEOUT_S,
     engine: EngineOptions | Mapping[str, EngineOptions] | None = None,
 ) -> Prompt:
     """Return a step function that sends one prompt to a model and returns the typed reply.
@@ -105,10 +108,11 @@ def llm(
             one voter, so each rejection moves to the next model.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
             Schema. The request uses the strongest output format that the server accepts.
-        system: The system prompt. It is not a template.
+        system: The template of the system prompt. Its values must not be files.
         max_tokens: The limit on the reply's tokens, including reasoning. By default, it starts at
             4,096, and a reply that is cut off is requested again with four times the limit, up to
             128,000 or the server's maximum. A reply that is still cut off fails without a retry.
+            A reply that is cut off in a loop is rejected instead, and retried with the same limit.
             The reply of a ``vllm:`` model may fill the rest of its context.
         temperature: The sampling temperature, for models that accept one.
         options: Further fields of the provider's request, such as ``{"service_tier": "flex"}``, or
@@ -119,13 +123,14 @@ def llm(
         api_key: The key of one server, or such a dict. Defaults to the SDK's credentials, which
             are never sent to another server that `base_url` names.
         region: The AWS region, for Bedrock.
-        timeout_s: The time limit of one request. It grows in proportion if the default token
-            limit is raised beyond 16,384.
+        timeout_s: The time limit of one request. The default of 900 seconds suits the flex tier.
+            It grows in proportion if the default token limit is raised beyond 16,384.
         engine: The server's settings for ``vllm:`` models, such as ``{"gpus": 0.5}``, or a dict of
             such settings by ``vllm:ADDRESS``. They are the options of `VLLMVerifier`.
 
     Raises:
-        InvalidConfig: An argument is invalid, or the template has no placeholder.
+        InvalidConfig: An argument is invalid, or the templates have no placeholder or use the
+            syntax of another template language, such as Jinja's statements.
 
     >>> from agentraft_ray import Step
     >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
@@ -133,7 +138,7 @@ def llm(
     """
     if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
-    _check_prompt(prompt)
+    placeholders = placeholders_of(prompt, system)
     models = tuple(model) if isinstance(model, list | tuple) else ()
     default = None if models or model is None else str(model)
     form, servers = OutputFormat(output), Servers(base_url, api_key)
@@ -200,9 +205,12 @@ def llm(
             parts = [*parts, f"\n\n{hint}"]
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
         send = _with_files(ask, parts)
+        filled = render_system(system, prompt, ctx) if system else ""
+        # The description of the output is no template.
+        sent = filled + instructions.removeprefix(system)
         with _untimed_model_waits(ctx):
-            reply = await ctx.call(send, instructions, text, name=name, kind="model")
-        data = form.parse(reply, system + text)
+            reply = await ctx.call(send, sent, text, name=name, kind="model")
+        data = form.parse(reply, filled + text)
         return data if output is str else _validated(data, declared, ctx)
 
     named = models if default is None else (default,)
@@ -211,6 +219,8 @@ def llm(
     settings = {
         "prompt": prompt,
         "instructions": instructions,
+        # Release 0.5 sent such a system prompt unfilled, so its results are stale.
+        "fills_system": True if PLACEHOLDER.search(system) else None,
         "format": form.request.schema_json,
         "model": default,
         "options": json.dumps(own_options.entries, sort_keys=True) if options else None,
@@ -229,12 +239,12 @@ def llm(
         system=system,
         output=output,
         models=named,
-        placeholders=names_in(template or ""),
+        placeholders=placeholders,
         escalates=bool(models),
         instructions=instructions,
         settings=settings,
         check_voters=check_voters,
-        check_names=partial(check_names, template or ""),
+        check_names=partial(check_names, placeholders),
         engines=self_hosted.among,
         run=step,
         schema_shape=form.shape,
@@ -248,13 +258,6 @@ def _untimed_model_waits(ctx: StepContext) -> AbstractContextManager[None]:
     if not isinstance(ctx.host, RunningStep):
         return nullcontext()
     return assigned(around_model_waits, ctx.host.clock_stopped)
-
-
-def _check_prompt(prompt: object) -> None:
-    if isinstance(prompt, str):
-        check_template(prompt)
-    elif not callable(prompt):
-        raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
 
 
 _output_type = lru_cache(maxsize=_MAX_PREPARED)(OutputType)
@@ -357,9 +360,17 @@ async def _reply(
         raise NonRetryableError(
             f"the request was rejected in every format: {brief(error)}"
         ) from None
-    text = reply.text if reply.verdict is None else json.dumps(reply.verdict)
+    text = _text_of(reply)
     if reply.stop is StopReason.COMPLETE:
         return text
+    if _is_looping(reply):
+        raise IncompleteResponse(
+            f"The reply of {config.model!r} repeated itself in a loop until it was cut off. "
+            "If the repetition is correct, set a higher max_tokens.",
+            hint="Your reply repeated itself until it was cut off. Answer once, and then stop.",
+            output=text,
+            error_type=ErrorType.INCOMPLETE,
+        )
     if reply.stop is StopReason.TOO_LONG:
         raise NonRetryableError(
             f"the prompt and reply must fit the model's context: {reply.detail}"
@@ -372,6 +383,16 @@ async def _reply(
         raise NonRetryableError(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
     assert reply.response is not None
     raise replace(reply.response, text=text).failure(config.model)
+
+
+def _text_of(reply: Completion) -> str:
+    return reply.text if reply.verdict is None else json.dumps(reply.verdict)
+
+
+def _is_looping(reply: Completion) -> bool:
+    if reply.stop not in (StopReason.TRUNCATED, StopReason.TOO_LONG) or reply.response is None:
+        return False
+    return ends_in_loop(_text_of(reply) or reply.response.thinking)
 
 
 async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) -> Completion:
@@ -388,7 +409,11 @@ async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) 
             if reply is None:
                 raise
             return reply
-        if reply.stop is not StopReason.TRUNCATED or not limit.grow(reply.tokens_in):
+        if (
+            reply.stop is not StopReason.TRUNCATED
+            or _is_looping(reply)
+            or not limit.grow(reply.tokens_in)
+        ):
             return reply
 
 

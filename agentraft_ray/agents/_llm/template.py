@@ -29,19 +29,42 @@ _BLANK = re.compile(r"[\s\x00\u200b\ufeff]*")
 _SUFFIX_CHARS = 6
 
 
-def check_template(template: str) -> None:
-    """Raise InvalidConfig if a template would be the same for every task."""
-    if not names_in(template):
+def placeholders_of(prompt: object, system: object) -> tuple[str, ...]:
+    """Return the distinct placeholders of a prompt and its system prompt.
+
+    Raises:
+        InvalidConfig: A template is invalid, or the request would be the same for every task.
+    """
+    if not isinstance(prompt, str) and not callable(prompt):
+        raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
+    if not isinstance(system, str):
+        raise InvalidConfig(f"system must be a string, got {type(system).__name__}.")
+    own = names_in(prompt) if isinstance(prompt, str) else ()
+    names = tuple(dict.fromkeys(own + names_in(system, "system")))
+    if isinstance(prompt, str) and not names:
         raise InvalidConfig(
-            f"prompt must contain a placeholder such as {{text}}, got {template!r:.100}. "
+            f"prompt must contain a placeholder such as {{text}}, got {prompt!r:.100}. "
             "For a fixed prompt, pass a function."
         )
+    return names
 
 
-def render(template: str, ctx: StepContext) -> list[str | File]:
+def render_system(system: str, prompt: object, ctx: StepContext) -> str:
+    """Fill in the system prompt that accompanies `prompt`, or raise NonRetryableError."""
+    parts = render(system, ctx, needs_input=isinstance(prompt, str) and not names_in(prompt))
+    for part in parts:
+        if isinstance(part, File):
+            raise NonRetryableError(
+                f"the system prompt must be text, got {part!r}. Name the file in the prompt."
+            )
+    return "".join(map(str, parts))
+
+
+def render(template: str, ctx: StepContext, *, needs_input: bool = True) -> list[str | File]:
     """Fill in a template, or raise NonRetryableError for an unknown or ambiguous name.
 
     A file takes the place of its placeholder. Files within other values follow the text.
+    With `needs_input`, the values must not all be blank.
     """
     parts: list[str | File] = []
     nested: dict[str, File] = {}
@@ -52,17 +75,17 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
         end = found.end()
         value = (
             found[0][1:]
-            if found[1]
-            else decode_output(encode_output(value_of(found[3], ctx.task, ctx.outputs)))
+            if found["escape"]
+            else decode_output(encode_output(value_of(found["name"], ctx.task, ctx.outputs)))
         )
-        if not found[1]:
+        if not found["escape"]:
             values[found[0]] = value
         if isinstance(value, FILE_TYPES):
             parts.append(as_file(value))
         else:
-            parts.append(written(value, found[3], nested))
-            _warn_about_path(value, found[3])
-    if values and all(_is_blank(leaf) for _, leaf in leaves(values)):
+            parts.append(written(value, found["name"], nested))
+            _warn_about_path(value, found["name"])
+    if needs_input and values and all(_is_blank(leaf) for _, leaf in leaves(values)):
         # The model would invent an answer.
         raise NonRetryableError(
             f"the prompt must have an input, got blank or null for {', '.join(values)}."
@@ -97,12 +120,14 @@ def _is_blank(leaf: object) -> bool:
     return leaf is None or (isinstance(leaf, str) and _BLANK.fullmatch(leaf) is not None)
 
 
-def check_names(template: str, steps: Mapping[str, object], inputs: Collection[str]) -> None:
+def check_names(
+    placeholders: Collection[str], steps: Mapping[str, object], inputs: Collection[str]
+) -> None:
     """Raise NonRetryableError for a placeholder that cannot be filled in.
 
     `steps` has the exact output type of each earlier step, or None if it is not known.
     """
-    for placeholder in sorted(names_in(template)):
+    for placeholder in sorted(placeholders):
         first, *path = path_of(placeholder, steps, dict.fromkeys(["goal", *inputs]))
         kind: Any = steps.get(first)
         for name in path:

@@ -112,7 +112,7 @@ class Detector:
         compiled, clean, timeout_s = (
             self._compiled,
             self._clean,
-            self._compiled.limits.verifier_timeout_s,
+            self._compiled.plan.policies.verifier_timeout_s,
         )
 
         def request() -> VerifyInput:
@@ -138,7 +138,7 @@ async def verdict_on(
     hosted: HostedPipeline,
 ) -> VerificationResult:
     """Return the verdict of a step's verifier outside a run, within the row's rate limits."""
-    row, timeout_s = current_limits.get(), compiled.limits.verifier_timeout_s
+    row, timeout_s = current_limits.get(), compiled.plan.policies.verifier_timeout_s
     limits = None if row is None else LimitScope(compiled.rate_limits, row.permits, row.is_batch)
     try:
         async with asyncio.timeout(timeout_s):

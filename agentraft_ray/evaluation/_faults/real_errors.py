@@ -109,7 +109,10 @@ class ErrorReplay:
         """Return the outcome at the step's own verifier, which receives the recorded calls."""
         compiled, (*history, (name, output)) = self._compiled, self._values.items()
         calls = tuple(map(TracedCall.from_dict, decode_output(self._error.calls)))
-        step, timeout_s = compiled.pipeline.steps[self._step], compiled.limits.verifier_timeout_s
+        step, timeout_s = (
+            compiled.pipeline.steps[self._step],
+            compiled.plan.policies.verifier_timeout_s,
+        )
         request = VerifyInput(self._task, step, output, history, 0, timeout_s, calls=calls)
         verdict = await verdict_on(compiled, self._step, lambda: request, HostedPipeline(compiled))
         return outcome_of(verdict, name, verdict.cost.view())

@@ -33,7 +33,8 @@ async def verify_cases(
     async def work() -> None:
         for position, case in pending:
             verdicts[position] = await ask_when_ready(
-                verifier, replace(case.request, deadline_s=_DEADLINE_S)
+                verifier,
+                replace(case.request, deadline_s=max(_DEADLINE_S, verifier.needed_time_s())),
             )
             bar.update(f"Verifying: {len(verdicts):,} of {len(cases):,}", len(verdicts), len(cases))
 

@@ -38,9 +38,12 @@ from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
+from agentraft_ray._providers.options import RequestOptions, thinking_budget
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray._providers.registry import default_model_problem, judge_model, server_address
+from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S, requested_tier
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
@@ -148,6 +151,9 @@ class LLMVerifier(ThresholdVerifier):
         max_windows: The verifier abstains on an output that needs more windows than this.
         blame: Whether the model may roll back an earlier step. By default, the judged step is
             retried with a generic hint.
+        options: Further fields of the provider's request, as in `llm`. They count for the
+            verifier's identity. On the flex tier, the default time limits are 900 seconds for a
+            request and 1,800 seconds for a verdict.
 
     Raises:
         InvalidConfig: An argument is invalid.
@@ -174,6 +180,7 @@ class LLMVerifier(ThresholdVerifier):
         window_overlap_chars: int = 1_000,
         max_windows: int = 64,
         blame: bool = False,
+        options: Mapping[str, Any] | None = None,
     ) -> None:
         if complete_fn is None:
             provider, model = judge_model(provider, model)
@@ -219,7 +226,9 @@ class LLMVerifier(ThresholdVerifier):
         self.region = region
         self._api_key = api_key
         self._temperature = temperature
-        self._max_tokens = max_tokens
+        options_json = _options_json(options, f"{provider}:{self.model}", complete_fn)
+        self._options = f", options={digest(options_json.encode()).hex()}" if options else ""
+        self._max_tokens = max_tokens + thinking_budget(json.loads(options_json))
         self._complete_fn = complete_fn
         self._context_chars = context_chars
         self._window = (window_chars, window_overlap_chars)
@@ -232,8 +241,9 @@ class LLMVerifier(ThresholdVerifier):
             region,
             base_url,
             temperature,
-            max_tokens,
-            limits or ProviderLimits(),
+            self._max_tokens,
+            _limits_for(requested_tier(json.loads(options_json)), limits or ProviderLimits()),
+            options_json=options_json,
         )
         self._initial_config = (
             config if self._model_problem() else self._with_url_from_environment(config)
@@ -285,7 +295,7 @@ class LLMVerifier(ThresholdVerifier):
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
             f"window={self._window}, context={self._context_chars}{self._rubric.identity}"
-            f"{', blame' if self._may_blame else ''}{self._server})"
+            f"{', blame' if self._may_blame else ''}{self._server}{self._options})"
         )
 
     @property
@@ -307,9 +317,12 @@ class LLMVerifier(ThresholdVerifier):
 
     @property
     def _billing(self) -> Billing:
-        return Billing(
-            self.provider, self.model, self._max_tokens, self._prices, self._config.base_url
-        )
+        url, tier = self._config.base_url, requested_tier(self._initial_config.options)
+        return Billing(self.provider, self.model, self._max_tokens, self._prices, url, tier)
+
+    def needed_time_s(self) -> float:
+        """Return the time limit of two requests, because a request may queue or be repeated."""
+        return 2 * self._initial_config.limits.call_timeout_s
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""
@@ -588,7 +601,23 @@ class LLMVerifier(ThresholdVerifier):
         return max(0.001, self._time_of(request) - (time.perf_counter() - started))
 
     def _time_of(self, request: VerifyInput) -> float:
-        return _TIME_SHARE * time_limit_s(request)
+        return _TIME_SHARE * time_limit_s(request, self.needed_time_s())
+
+
+def _options_json(
+    given: Mapping[str, Any] | None, model: str, complete_fn: CompleteFunction | None
+) -> str:
+    if given and complete_fn is not None:
+        raise InvalidConfig("options must be left unset with complete_fn, which sends the request.")
+    options = RequestOptions(given)
+    options.check([model])
+    return json.dumps(json.loads(options.json_of(model)), sort_keys=True)
+
+
+def _limits_for(tier: str | None, limits: ProviderLimits) -> ProviderLimits:
+    if tier == "flex" and limits.call_timeout_s == ProviderLimits().call_timeout_s:
+        return replace(limits, call_timeout_s=FLEX_TIMEOUT_S)
+    return limits
 
 
 def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The providers' own request options of an `llm` step."""
+"""The providers' own request options of an `llm` step or a judge."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 from agentraft_ray._providers.base import merged
 from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
-from agentraft_ray.agents._llm.servers import check_entry
 from agentraft_ray.errors import InvalidConfig
 
 # The paths of the fields that `llm` controls, in lower case and without underscores.
@@ -33,7 +32,7 @@ _RESERVED = {
 
 
 class RequestOptions:
-    """The `options` argument of `llm`.
+    """The `options` argument of `llm` and `LLMVerifier`.
 
     Attributes:
         entries: The options by ``provider:name`` or provider, or under "" for all models.
@@ -77,6 +76,16 @@ class RequestOptions:
                 "options must be a dict by model or provider for several providers, got one set "
                 "of options. Write options={'openai': {...}}."
             )
+
+
+def check_entry(argument: str, entry: str, models: Collection[str]) -> None:
+    """Raise InvalidConfig if an entry of a dict by model applies to none of the models."""
+    if not any(entry in (model, split_model(model)[0]) for model in models):
+        raise InvalidConfig(
+            f"Each entry of {argument} must name one of the models "
+            f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct or remove "
+            "the entry."
+        )
 
 
 def thinking_budget(options: Mapping[str, Any]) -> int:
