@@ -216,11 +216,12 @@ class ClusterConnection:
         actors: int,
         max_concurrency: int,
         known: int,
+        allow: frozenset[str],
     ) -> Any:
         """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
-        return DatasetStage(name, settings, bookkeeping, known).apply(
+        return DatasetStage(name, settings, bookkeeping, known, allow).apply(
             dataset, self._join, actors, max_concurrency
         )
 

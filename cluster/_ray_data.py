@@ -18,6 +18,7 @@ import ray.data
 
 from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.batch._driver import rows_per_block
+from agentraft_ray.batch._plan import checked_risks
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
@@ -41,6 +42,7 @@ class DatasetStage:
         settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
         bookkeeping: See `Batch.export`.
         known: The number of rows that the batch had before the stage.
+        allow: See `Batch.process`.
         job: See `Batch.process`.
     """
 
@@ -48,6 +50,7 @@ class DatasetStage:
     settings: Mapping[str, Any]
     bookkeeping: bool
     known: int
+    allow: frozenset[str] = frozenset()
     job: str = field(default_factory=lambda: secrets.token_hex(8))
 
     def apply(
@@ -109,6 +112,7 @@ class RunPipeline:
             coordinator.connection,
         )
         self._bookkeeping, self._known, self._job = stage.bookkeeping, stage.known, stage.job
+        self._allow = checked_risks(stage.allow)
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 
     def __call__(self, block: Any) -> Any:
@@ -117,7 +121,11 @@ class RunPipeline:
         while True:
             try:
                 return self._batch.process(
-                    block, known=self._known, job=self._job, bookkeeping=self._bookkeeping
+                    block,
+                    allow=self._allow,
+                    known=self._known,
+                    job=self._job,
+                    bookkeeping=self._bookkeeping,
                 )
             except StoreUnavailable as error:
                 deadline = deadline or time.monotonic() + self._outage_timeout_s

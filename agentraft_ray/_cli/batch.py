@@ -131,6 +131,13 @@ def batch() -> None:
     """  # noqa: D301
 
 
+_overwrite_option = click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Replace an output that this batch did not write, or that was edited since.",
+)
+
+
 def _execution_options(command: Command) -> Command:
     """Add the options that `run` and `retry` share."""
     options = (
@@ -139,6 +146,14 @@ def _execution_options(command: Command) -> Command:
             "-o",
             metavar="PATH",
             help="Export the results to this path at the end. See `batch export`.",
+        ),
+        _overwrite_option,
+        click.option(
+            "--column",
+            "columns",
+            multiple=True,
+            metavar="COLUMN",
+            help="Read only this input column, besides the id, goal and answer. May be repeated.",
         ),
         click.option(
             "--budget",
@@ -331,6 +346,8 @@ class _Job:
         *,
         prompt: PromptJob | None,
         output: str | None,
+        overwrite: bool,
+        columns: tuple[str, ...],
         total: tuple[str, ...],
         verifier: str,
         on_cluster: bool,
@@ -351,6 +368,7 @@ class _Job:
         )
         self.allow, self._is_dry = allow, dry_run
         self._on_cluster = on_cluster
+        self._overwrite, self._columns = overwrite, columns or None
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
 
@@ -374,7 +392,9 @@ class _Job:
         ):
             opened = self._open(coordinator, source)
             if self._output is not None:
-                coordinator.connection.block_on(opened.check_export(self._output))
+                coordinator.connection.block_on(
+                    opened.check_export(self._output, overwrite=self._overwrite)
+                )
             try:
                 (status, causes, report), is_interrupted = (
                     coordinator.connection.block_on(self._run(opened, start)),
@@ -410,7 +430,9 @@ class _Job:
         return _exit_code(status)
 
     def _open(self, coordinator: Coordinator, source: Mapping[str, Any]) -> AsyncBatch:
-        opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+        opened = coordinator.batch(
+            name=self._name, columns=self._columns, **source, **self._limits
+        ).aio
         opened.shows_progress = self._line is not None
         return opened
 
@@ -422,7 +444,7 @@ class _Job:
     ) -> int:
         async def read(opened: AsyncBatch) -> BatchPlan:
             if self._output is not None:
-                await opened.check_export(self._output)
+                await opened.check_export(self._output, overwrite=self._overwrite)
             return await make(opened)
 
         with only_results_on_stdout(), file_errors(), self._coordinator(pipeline) as coordinator:
@@ -472,7 +494,7 @@ class _Job:
         if self._output is not None and status.state in ("finished", "waiting"):
             if self._line is not None:
                 self._line.erase()
-            await opened.export(self._output)
+            await opened.export(self._output, overwrite=self._overwrite)
         return status, await opened.causes(), await opened.report(refresh=False)
 
     @contextmanager
@@ -706,6 +728,7 @@ def rows_command(
     default=True,
     help="Put an apostrophe before CSV text that a spreadsheet would evaluate (the default).",
 )
+@_overwrite_option
 @quiet_option
 @filter_options
 @json_option
@@ -718,6 +741,7 @@ def export(
     explode: str | None,
     bookkeeping: bool,
     escape_formulas: bool,
+    overwrite: bool,
     quiet: bool,
     filters: RowFilter,
     printer: Printer,
@@ -744,6 +768,7 @@ def export(
             explode=explode,
             bookkeeping=bookkeeping,
             escape_formulas=escape_formulas,
+            overwrite=overwrite,
             **filters,
         )
         return written, await opened.status()

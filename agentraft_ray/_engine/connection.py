@@ -15,8 +15,8 @@ from agentraft_ray.result import RunResult
 
 T = TypeVar("T")
 
-MapDataset = Callable[[object, str, Mapping[str, Any], bool, int, int, int], Any]
-"""A function of ``(dataset, name, settings, bookkeeping, actors, max_concurrency, known)``."""
+MapDataset = Callable[[object, str, Mapping[str, Any], bool, int, int, int, frozenset[str]], Any]
+"""A function of ``(dataset, name, settings, bookkeeping, actors, concurrency, known, allow)``."""
 
 
 class Submitted(NamedTuple):

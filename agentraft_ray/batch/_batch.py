@@ -55,10 +55,11 @@ from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._corrections import apply_unchecked
+from agentraft_ray.batch._destination import Destination
 from agentraft_ray.batch._display import batch_html, counting, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
-from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls, is_workbook
+from agentraft_ray.batch._export import Exporter, check_destination, input_urls, is_workbook
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
@@ -82,7 +83,7 @@ from agentraft_ray.batch._result_table import ResultTable, TableRow
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._revisions import cancelled
 from agentraft_ray.batch._row_reading import read_rows
-from agentraft_ray.batch._schema import ResultColumns, arrow, merged
+from agentraft_ray.batch._schema import ResultColumns, arrow
 from agentraft_ray.batch._selection import (
     RowFilter,
     Selection,
@@ -92,6 +93,7 @@ from agentraft_ray.batch._selection import (
 )
 from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._sources import is_arrow_table, is_frame
+from agentraft_ray.batch._turnover import BlockComparison
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
@@ -124,7 +126,7 @@ if TYPE_CHECKING:
     import ray.data
 
 
-__all__ = ["AsyncBatch", "Batch", "list_batches", "store_access"]
+__all__ = ["AsyncBatch", "Batch", "export_temporary", "list_batches", "store_access"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -210,6 +212,7 @@ class AsyncBatch:
         self._shared: dict[
             tuple[asyncio.AbstractEventLoop, int | None], tuple[BatchTable, RowSlots]
         ] = {}
+        self._latest_job: tuple[tuple[BatchTable, str], BlockComparison] | None = None
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -262,6 +265,7 @@ class AsyncBatch:
         self,
         *,
         output: str | os.PathLike[str] | None = None,
+        overwrite: bool = False,
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
@@ -277,6 +281,7 @@ class AsyncBatch:
 
         Args:
             output: Where to `export` the results, if the state is "finished" or "waiting".
+            overwrite: See `export`. The output is checked before the first row runs.
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
@@ -294,7 +299,7 @@ class AsyncBatch:
         """
         runner = self._require_runner()
         if output is not None:
-            await self.check_export(output)
+            await self.check_export(output, overwrite=overwrite)
         command = _Command(runner, checked_risks(allow))
         status = await self._apply(command, on_plan, progress)
         if status.state == "interrupted" and status.total is None:
@@ -306,7 +311,7 @@ class AsyncBatch:
             )
             _log.warning(message, self.name, status.pending + status.running)
         if output is not None and status.state in ("finished", "waiting"):
-            await self.export(output)
+            await self.export(output, overwrite=overwrite)
         return status
 
     async def continue_decided(self) -> None:
@@ -423,6 +428,7 @@ class AsyncBatch:
             command.allow,
             selection,
             command.redo,
+            self._settings_over(head),
             is_chosen,
             has_bound=bool(runner and runner.compiled.plan.covered),
             new_checks=await self._new_checks(table, runner, current),
@@ -452,9 +458,14 @@ class AsyncBatch:
         self, source: BatchInput, head: Head, *, is_hashed: bool = False
     ) -> RowReader:
         compiled, settings = self._require_runner().compiled, self._settings_over(head)
+        # Correcting a goal that an earlier release has accepted would run every row again.
+        is_goal_kept = head.is_legacy and settings.goal == head.settings.goal
         with self._counting("Hashing the input", None, "bytes") as advance:
             reader = functools.partial(
-                RowReader, needs_goal=compiled.needs_goal, on_hashed=advance if is_hashed else None
+                RowReader,
+                needs_goal=compiled.needs_goal,
+                checks_goal=not is_goal_kept,
+                on_hashed=advance if is_hashed else None,
             )
             return await user_threads.run(reader, source, settings, compiled.limits)
 
@@ -563,7 +574,8 @@ class AsyncBatch:
 
         Args:
             rows: The block of rows.
-            allow: "mixed_versions" to run the rows although the batch has stale rows, and
+            allow: "mixed_versions" to run the rows although the batch has stale rows,
+                "changed_input" although most of the finished rows among them have changed, and
                 "repeated_effects" to add rows with other columns and no id column after effects.
             known: The number of rows that the batch had before this input, by default before this
                 call. Other content under the id of a later row fails as "DuplicateId".
@@ -577,6 +589,7 @@ class AsyncBatch:
             ``decimal128(38, 18)``, and the column "reason" says if one was rounded.
 
         Raises:
+            PlanRejected: The rows have a risk that is not allowed.
             OutputNotEncodable: A decimal has more than 20 digits before the point.
         """
         require_extra("Batch.process", "batch")
@@ -592,6 +605,7 @@ class AsyncBatch:
             if isinstance(rows, arrow().Table):
                 kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
                 block = rows.take(arrow().array(kept, "int64")) if None in kept else rows
+                block = with_columns(block, [*filter(head.settings.reads, block.column_names)])
                 return columns.beside(block, [*map(columns.values, found)])
             results = ResultTable(self._client.logs.cipher, layout, columns, None)
             included = Included(self._client, head.settings, layout, None, ())
@@ -632,11 +646,21 @@ class AsyncBatch:
                 may_repeat = known and head.has_effects and head.settings.id_column is None
                 if may_repeat and "repeated_effects" not in allow:
                     chunks = with_known_columns(self._client.logs, table, chunks)
+                if known:
+                    chunks = self._comparison(table, head, known, job).checked(chunks, allow)
                 chunks = corrections(self._client.logs, table, chunks, known, job)
                 driver = BatchDriver(runner, table, head, version)
                 placed = await driver.process(chunks, slots, on_started=queued.aclose)
                 await reader.layout.store(table)
         return reader.layout, placed
+
+    def _comparison(self, table: BatchTable, head: Head, known: int, job: str) -> BlockComparison:
+        """Return the comparison for a block. A job's blocks share one, since each may be small."""
+        latest = self._latest_job
+        if not job or latest is None or latest[0] != (table, job):
+            comparison = BlockComparison(self._client.logs, table, head.settings, known, job)
+            latest = self._latest_job = (table, job), comparison
+        return latest[1]
 
     async def map_dataset(
         self,
@@ -689,7 +713,6 @@ class AsyncBatch:
                 return head
 
         head = await self._call(start)
-        are_new = head.settings.id_column is None and "repeated_effects" in checked_risks(allow)
         limit = head.settings.max_concurrency or INITIAL_CONCURRENCY
         return await user_threads.run(
             runner.connection.map_dataset,
@@ -699,7 +722,8 @@ class AsyncBatch:
             bookkeeping,
             actors,
             limit,
-            0 if are_new else head.size,
+            head.size,
+            checked_risks(allow),
         )
 
     @contextlib.asynccontextmanager
@@ -767,6 +791,12 @@ class AsyncBatch:
                 f"{settings.id_column!r}. Changing it would run every row again. Use another "
                 "batch name."
             )
+        if stored.size and not settings.id_column and settings.columns != stored.settings.columns:
+            raise InvalidConfig(
+                f"columns must stay {stored.settings.columns!r} for batch {self.name!r}, got "
+                f"{settings.columns!r}. Without an id column, they identify its rows. Use another "
+                "batch name."
+            )
         column = settings.answer_column
         if stored.size and column != stored.settings.answer_column:
             raise InvalidConfig(
@@ -784,11 +814,12 @@ class AsyncBatch:
     def _check_settings(self, stored: Head, runner: CoordinatorPort, *, has_input: bool) -> None:
         """Reject invalid settings before any row is changed."""
         self._configure(head := replace(stored), runner)
-        if not has_input and head.settings.goal != stored.settings.goal:
-            raise InvalidConfig(
-                f"goal must stay the same for the stored rows of batch {self.name!r}. To run "
-                "them with a new goal, pass the input too."
-            )
+        for name in () if has_input else ("goal", "columns"):
+            if getattr(head.settings, name) != getattr(stored.settings, name):
+                raise InvalidConfig(
+                    f"{name} must stay the same for the stored rows of batch {self.name!r}. To "
+                    f"change the {name}, pass the input too."
+                )
 
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
         settings = self._settings_over(head)
@@ -1133,16 +1164,20 @@ class AsyncBatch:
             from agentraft_ray.batch._ray_dataset import dataset_of  # noqa: PLC0415
         return await self._converted(view, dataset_of)
 
-    async def check_export(self, destination: str | os.PathLike[str]) -> None:
+    async def check_export(
+        self, destination: str | os.PathLike[str], *, overwrite: bool = False
+    ) -> None:
         """Raise InvalidConfig if `export` would reject a destination, without writing anything."""
-        head = await self._call(lambda table: _head_of(table, may_be_new=True))
-        inputs = input_urls(self._source) + head.inputs
-        await runtime_threads.run(check_destination, destination, self._origin(head), inputs)
+        await self._call(lambda table: self._destination(table, destination, overwrite=overwrite))
 
-    def _origin(self, head: Head) -> Origin:
-        runner = self._coordinator
-        declared = merged({}, runner.compiled.output_types[-1]) if runner else {}
-        return Origin(head.uid if head.salt else "", head.columns | declared)
+    async def _destination(
+        self, table: BatchTable, url: str | os.PathLike[str], *, overwrite: bool
+    ) -> Destination:
+        head = await _head_of(table, may_be_new=True)
+        await runtime_threads.run(check_destination, url, input_urls(self._source) + head.inputs)
+        destination = Destination(table, head, url, overwrite=overwrite)
+        await destination.check()
+        return destination
 
     async def export(
         self,
@@ -1153,6 +1188,7 @@ class AsyncBatch:
         explode: str | None = None,
         bookkeeping: bool = False,
         escape_formulas: bool = True,
+        overwrite: bool = False,
         **filters: Unpack[RowFilter],
     ) -> int:
         """Write the selected rows of the latest input in its order, replacing an earlier export.
@@ -1171,6 +1207,8 @@ class AsyncBatch:
             bookkeeping: Whether to add each row's id, score, finding, cost, run and more.
             escape_formulas: Whether to put an apostrophe before CSV text that a spreadsheet would
                 evaluate.
+            overwrite: Whether to replace files that this batch did not write, or that were edited
+                since. An input is never replaced.
             filters: See `RowFilter`.
 
         Returns:
@@ -1182,24 +1220,36 @@ class AsyncBatch:
             OSError: The files cannot be written.
             RunExpired: A large output, or a requested input or step, has expired with its run.
         """
-        await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
+            checked = await self._destination(table, destination, overwrite=overwrite)
             view = _View(inputs, steps, bookkeeping, filters, explode, is_workbook(destination))
-            results, head = await self._stored_results(table, view), await table.head()
-            origin, labels = self._origin(head), [head.settings.id_column or "file"]
-            with (
-                Exporter(
-                    destination, origin, results, escapes=escape_formulas, labels=labels
-                ) as exporter,
-                self._counting("Writing the table", None if explode else results.size) as advance,
-            ):
-                while written := await runtime_threads.run(exporter.write_next):
-                    advance(written)
-                await runtime_threads.run(exporter.commit)
-            return results.size
+            return await self._write(table, destination, view, checked, escapes=escape_formulas)
 
         return await self._call(write)
+
+    async def _write(
+        self,
+        table: BatchTable,
+        url: str | os.PathLike[str],
+        view: _View,
+        destination: Destination | None,
+        *,
+        escapes: bool,
+    ) -> int:
+        results, head = await self._stored_results(table, view), await table.head()
+        labels = [head.settings.id_column or "file"]
+        with (
+            Exporter(url, results, escapes=escapes, labels=labels) as exporter,
+            self._counting("Writing the table", None if view.explode else results.size) as advance,
+        ):
+            while written := await runtime_threads.run(exporter.write_next):
+                advance(written)
+            staged = await runtime_threads.run(exporter.finish)
+            if destination is not None:
+                await destination.prepare(staged)
+            await runtime_threads.run(exporter.commit)
+        return results.size
 
     # --- bulk operations ---
 
@@ -1507,6 +1557,13 @@ def store_access(
     """Return a batch's client, and a function that runs a coroutine where its store is open."""
     opened = batch.aio if isinstance(batch, Batch) else batch
     return opened._client, lambda work: opened._call(lambda _: work)
+
+
+async def export_temporary(batch: AsyncBatch, path: os.PathLike[str]) -> None:
+    """Export a batch to a file that no later export replaces, without writing to the store."""
+    await batch.check_export(path)
+    view = _View(None, (), False, {}, None, is_workbook(path))
+    await batch._call(lambda table: batch._write(table, path, view, None, escapes=True))
 
 
 async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:

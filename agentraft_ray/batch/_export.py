@@ -8,17 +8,14 @@ from __future__ import annotations
 import contextlib
 import csv
 import errno
-import io
-import itertools
 import json
 import os
 import re
 import secrets
 import tempfile
-import zipfile
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
+from typing import IO, TYPE_CHECKING, Any, Self
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
@@ -28,32 +25,29 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._column_types import cell_at
 from agentraft_ray.batch._input_files import matches_glob
 from agentraft_ray.batch._result_table import ResultTable
-from agentraft_ray.batch._results import ROW_STATUSES
 from agentraft_ray.batch._schema import concatenated
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray.batch._workbook import Workbook
 
-__all__ = ["Exporter", "Origin", "check_destination", "input_urls", "is_workbook"]
+__all__ = [
+    "Exporter",
+    "check_destination",
+    "input_urls",
+    "is_workbook",
+    "replaced_names",
+    "resolved",
+    "split_destination",
+]
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv", ".xlsx")
 _PART = re.compile(r"part-\d{5,}\.parquet")
-_BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
-_CLASH_PREFIXES = re.compile(r"^(row_|output_)+")
 # Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
 FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
-_MAX_LINE_BYTES = 64 * 1024 * 1024
-
-
-class Origin(NamedTuple):
-    """The uid of a batch ("" if it is new) and its output fields, which identify its exports."""
-
-    uid: str
-    fields: Collection[str]
 
 
 def _suffix(destination: str | os.PathLike[str]) -> str:
@@ -73,27 +67,25 @@ def is_workbook(destination: str | os.PathLike[str]) -> bool:
     return _suffix(destination) == ".xlsx"
 
 
-def _resolved(location: str | os.PathLike[str]) -> str:
+def resolved(location: str | os.PathLike[str]) -> str:
+    """Return the absolute form of a path or URL, without symbolic links."""
     return remote_url(os.fspath(location)) or os.path.realpath(open_location(location).url)
 
 
 def input_urls(source: object) -> tuple[str, ...]:
     """Return the absolute location of a batch's input, or nothing if it is not in files."""
-    return (_resolved(source),) if isinstance(source, (str, os.PathLike)) else ()
+    return (resolved(source),) if isinstance(source, (str, os.PathLike)) else ()
 
 
-def check_destination(
-    destination: str | os.PathLike[str], batch: Origin, inputs: Iterable[str]
-) -> None:
-    """Check that a batch can be exported without damaging other data.
+def check_destination(destination: str | os.PathLike[str], inputs: Iterable[str]) -> None:
+    """Check that a batch can be exported without damaging its input.
 
     Args:
         destination: The file or directory to write.
-        batch: The batch to export.
         inputs: The locations from which the batch reads or has read its rows.
 
     Raises:
-        InvalidConfig: The destination is invalid, overlaps an input, or holds other data.
+        InvalidConfig: The destination is invalid, or overlaps an input.
         MissingExtra: The format or location needs the extra `batch` or `excel`.
     """
     if os.fspath(destination) == "-":
@@ -116,73 +108,24 @@ def check_destination(
         require_extra("Exporting a batch to Parquet or S3", "batch")
     if is_workbook(destination):
         require_extra("Exporting a batch to Excel", "excel")
-    _earlier_export(*_split(destination), batch)
     warn_if_temporary(open_location(destination).url)
 
 
-def _split(destination: str | os.PathLike[str]) -> tuple[Location, str]:
+def split_destination(destination: str | os.PathLike[str]) -> tuple[Location, str]:
     """Return the folder of a destination, and its file name or "" for a directory."""
     url = open_location(destination).url
     folder, _, name = url.rpartition("/") if _suffix(destination) else (url, "", "")
     return open_location(folder or "/"), name
 
 
-def _earlier_export(folder: Location, name: str, batch: Origin) -> list[str]:
-    """Return the existing files that an export replaces.
-
-    Raises:
-        InvalidConfig: The named file is not an export, or a part belongs to something else.
-    """
-    found = []
-    for file in [name] if name else filter(_PART.fullmatch, (info.name for info in folder.files())):
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if folder.read(file, 0, 1) and not _is_export(folder, file, batch):
-                raise InvalidConfig(
-                    f"{folder.url}/{file} exists and is not marked as an export of this batch. "
-                    "Choose another output, or delete the file."
-                )
-            found.append(file)
-    return found
-
-
-def _is_export(folder: Location, name: str, batch: Origin) -> bool:
-    """Return True if a file is marked as an export, or has the columns and status of one.
-
-    A part must belong to this batch.
-    """
-    try:
-        if name.lower().endswith(".parquet"):
-            from pyarrow import parquet  # noqa: PLC0415
-
-            system, root = folder.arrow()
-            footer = parquet.read_metadata(f"{root}/{name}", filesystem=system)
-            uid = (footer.metadata or {}).get(_BATCH_KEY)
-            return uid == batch.uid.encode() if _PART.fullmatch(name) else uid is not None
-        if name.lower().endswith(".xlsx"):
-            with zipfile.ZipFile(io.BytesIO(folder.read(name))) as book:
-                return _BATCH_KEY in book.read("docProps/custom.xml")
-        data = folder.read(name, 0, _MAX_LINE_BYTES)
-        if name.lower().endswith(".csv"):
-            csv.field_size_limit(max(csv.field_size_limit(), _MAX_LINE_BYTES))
-            lines = csv.reader(io.TextIOWrapper(io.BytesIO(data), "utf-8", newline=""))
-            first = dict(itertools.zip_longest(next(lines), next(lines, [])))
-        else:
-            first = {**json.loads(data.partition(b"\n")[0])}
-        names = [_CLASH_PREFIXES.sub("", column) for column in first]
-    except (ValueError, TypeError, KeyError, csv.Error, zipfile.BadZipFile):
-        return False
-    fields = {_CLASH_PREFIXES.sub("", field) or "output" for field in batch.fields}
-    return any(
-        names[at : at + 2] == ["status", "reason"]
-        and value in (None, *ROW_STATUSES)
-        and any({name, name.partition(".")[0]} & fields for name in names[:at])
-        for at, value in enumerate(first.values())
-    )
+def replaced_names(folder: Location, name: str) -> list[str]:
+    """Return the names that an export replaces: its file, or all existing parts."""
+    return [name] if name else [info.name for info in folder.files() if _PART.fullmatch(info.name)]
 
 
 def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     """Return True if an export would replace the input, or add files to it."""
-    written, read = PurePosixPath(_resolved(destination)), PurePosixPath(source)
+    written, read = PurePosixPath(resolved(destination)), PurePosixPath(source)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
     if {*"*?["} & {*source} and matches_glob([*written.parts], [*read.parts]):
@@ -196,18 +139,16 @@ class Exporter:
     def __init__(
         self,
         destination: str | os.PathLike[str],
-        batch: Origin,
         results: ResultTable,
         *,
         escapes: bool,
         labels: Sequence[str],
     ) -> None:
         self._escapes, self._labels = escapes, labels
-        self._batch = batch
         self._results = results
         self._suffix = _suffix(destination)
         self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.records()
-        self._location, self._name = _split(destination)
+        self._location, self._name = split_destination(destination)
         self._is_local = not self._location.url.startswith("s3://")
         self._folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
         self._staged: list[Path] = []
@@ -260,8 +201,8 @@ class Exporter:
         elif self._suffix == ".xlsx":
             from agentraft_ray.batch._workbook import Workbook  # noqa: PLC0415
 
-            self._file, mark = path.open("wb"), (_BATCH_KEY.decode(), self._batch.uid)
-            self._workbook = Workbook(self._file, self._results, self._labels, mark)
+            self._file = path.open("wb")
+            self._workbook = Workbook(self._file, self._results, self._labels)
         else:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":
@@ -277,7 +218,6 @@ class Exporter:
     def _end_file(self) -> None:
         if self._parquet is not None:
             self._write_group()
-            self._parquet.add_key_value_metadata({_BATCH_KEY: self._batch.uid})
             self._parquet.close()
         if workbook := self._workbook:
             self._workbook = None  # A failed workbook cannot be closed again.
@@ -286,12 +226,16 @@ class Exporter:
             self._file.close()
         self._file = self._parquet = None
 
-    def commit(self) -> None:
-        """Publish the files, and delete the remaining parts of an earlier export."""
+    def finish(self) -> Sequence[Path]:
+        """Complete the temporary files, and return them."""
         if not self._staged:
             self._start_file()
         self._end_file()
-        earlier = _earlier_export(self._location, self._name, self._batch)
+        return self._staged
+
+    def commit(self) -> None:
+        """Publish the finished files, and delete the remaining parts of an earlier export."""
+        earlier = replaced_names(self._location, self._name)
         names = [self._name or f"part-{number:05}.parquet" for number in range(len(self._staged))]
         for name, path in zip(names, self._staged, strict=True):
             if self._is_local:

@@ -287,6 +287,7 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         generation=generation,
         version=version,
         content=source.content,
+        dropped=() if last.correction else last.dropped,
         answer=source.answer,
         correction=None,
         locations=(task or last).locations,

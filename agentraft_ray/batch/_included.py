@@ -104,7 +104,9 @@ class Included:
         )
         if task is not None:
             inputs = with_locations(decode_output(task.inputs))
-            cells |= {str(name): value for name, value in inputs.items()}
+            for name, value in inputs.items():
+                if self._settings.reads(str(name)) and str(name) not in entry.dropped:
+                    cells[str(name)] = value
         else:
             kinds, column = self._layout.kinds, self._settings.id_column
             files = [name for name, kind in kinds.items() if kind == "file"]

@@ -10,12 +10,13 @@ import decimal
 import itertools
 import json
 import os
+import re
 import sqlite3
 import sys
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -37,8 +38,18 @@ from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline._placeholders import PLACEHOLDER
 
-__all__ = ["BatchInput", "InputRow", "RowReader", "encoded_answer", "text_of_id"]
+__all__ = [
+    "BatchInput",
+    "InputRow",
+    "Narrowing",
+    "RowReader",
+    "comparable",
+    "encoded_answer",
+    "is_content_id",
+    "text_of_id",
+]
 
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
@@ -49,6 +60,7 @@ _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
 # The goal is a source for verifiers, so it must not be the prompt with its examples.
 _PROMPT_GOAL = "Answer the prompt for this row."
+_CONTENT_ID = re.compile(r"[0-9a-f]{24}")
 _SORTED = Codec(sort_keys=True, omits_locations=True)
 
 
@@ -61,6 +73,13 @@ class _Table(Protocol):
 
 BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
 """A path, URL or glob, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
+
+
+class Narrowing(NamedTuple):
+    """An earlier content of a row, which differs only by having these dropped columns."""
+
+    content: bytes
+    columns: tuple[str, ...]
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +99,17 @@ class InputRow(msgspec.Struct, frozen=True, array_like=True):
     label: bytes | None = None
     rank: int | None = None
     is_document: bool = False
+    narrowing: Narrowing | None = None
+
+
+def is_content_id(row_id: str | None) -> bool:
+    """Return True if an id has the form that rows receive without an id column."""
+    return _CONTENT_ID.fullmatch(row_id or "") is not None
+
+
+def comparable(value: object) -> bytes:
+    """Encode decoded inputs, so that equal content has equal bytes in every file format."""
+    return _SORTED.encode(_canonical(value))
 
 
 def text_of_id(value: object) -> str | None:
@@ -139,15 +169,17 @@ class RowReader:
     """A single-pass reader of input rows, whose memory use is independent of their number.
 
     Args:
+        checks_goal: Whether to reject a goal with a placeholder that names a column.
         on_hashed: Receives each number of bytes that is hashed. Without it, `digest` is None.
 
     Attributes:
         total: The number of rows, if it is known without reading them.
         layout: The columns of the input.
+        columns: The columns of all rows that have been read.
         digest: The `current_digest` before the first row was read.
 
     Raises:
-        InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
+        InvalidConfig: The source is not supported, or its first rows lack a required column.
     """
 
     def __init__(
@@ -157,6 +189,7 @@ class RowReader:
         limits: Limits,
         *,
         needs_goal: bool = True,
+        checks_goal: bool = True,
         on_hashed: Callable[[int], None] | None = None,
     ) -> None:
         self._needs_goal = needs_goal
@@ -166,7 +199,11 @@ class RowReader:
         self.digest = None if on_hashed is None else self.current_digest(on_hashed)
         self._ahead = self._take()
         self._check_columns()
-        self.layout, self._labels = layout_of(source, schema, self._ahead), labels_of(source)
+        if checks_goal:
+            self._check_goal()
+        self.layout = layout_of(source, schema, [*map(self._selected, self._ahead)], settings.reads)
+        self.columns: set[object] = set()
+        self._labels = labels_of(source)
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
         self._seen = sqlite3.connect("", check_same_thread=False)
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
@@ -176,7 +213,7 @@ class RowReader:
     def current_digest(self, advance: Callable[[int], None]) -> bytes | None:
         """Return a digest of the files and settings that determine the rows, or None if unknown."""
         settings = self._settings
-        columns = settings.id_column, settings.answer_column, settings.goal
+        columns = settings.id_column, settings.answer_column, settings.goal, settings.columns
         rules = repr((RELEASE, columns, self._needs_goal, self._limits)).encode()
         with contextlib.suppress(OSError):  # Reading the rows reports the error.
             if self._tables:
@@ -193,12 +230,14 @@ class RowReader:
 
     def _check_columns(self) -> None:
         """Report a misspelled column before it fails every row."""
-        wanted = {
-            "id_column": self._settings.id_column,
-            "answer_column": self._settings.answer_column,
-            "goal": "goal" if self._settings.goal is None and self._needs_goal else None,
-        }
-        for setting, column in wanted.items():
+        settings = self._settings
+        wanted = [
+            ("id_column", settings.id_column),
+            ("answer_column", settings.answer_column),
+            ("goal", "goal" if settings.goal is None and self._needs_goal else None),
+            *(("selected_columns", column) for column in settings.columns or ()),
+        ]
+        for setting, column in wanted:
             while column is not None and not any(
                 _has_column(record, column) for record in self._ahead
             ):
@@ -211,8 +250,8 @@ class RowReader:
                 names = {
                     str(name): None
                     for record in self._ahead
-                    if not more and isinstance(record, Mapping)
-                    for name in record
+                    if not more and isinstance(record, Mapping | Task)
+                    for name in _cells_of(record)
                 }
                 if names:
                     fix = (
@@ -226,6 +265,28 @@ class RowReader:
                 if not more:
                     break
 
+    def _check_goal(self) -> None:
+        for found in PLACEHOLDER.finditer(self._settings.goal or ""):
+            if found["escape"] or not found["name"]:
+                continue
+            names = {found["name"], re.split(r"[.\[!:|]", found["name"])[0].strip()}
+            if any(names & _cells_of(record).keys() for record in self._ahead):
+                raise InvalidConfig(
+                    f"goal must not have a placeholder for a column, got {found[0]!r:.100}, which "
+                    "would not be filled in. Move it to the prompt of llm(), or give each row its "
+                    "own goal in a column 'goal'."
+                )
+
+    def _selected(self, record: Any) -> Any:
+        """Return a record with only the columns that the batch reads."""
+        if self._settings.columns is None or not isinstance(record, Task | Mapping):
+            return record
+        if isinstance(record, Document):  # Its only column is selected.
+            return record
+        reads = self._settings.reads
+        cells = {name: cell for name, cell in _cells_of(record).items() if reads(str(name))}
+        return Task(record.goal, cells, record.id) if isinstance(record, Task) else cells
+
     async def chunks(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows in chunks, which are read in a thread."""
         while rows := await user_threads.run(self.read, salt):
@@ -234,7 +295,7 @@ class RowReader:
     def read(self, salt: bytes) -> list[InputRow]:
         """Return the next rows, or an empty list at the end."""
         records, self._ahead = self._ahead or self._take(), []
-        return [self._row(record, salt) for record in records]
+        return [self._row(self._selected(record), salt) for record in records]
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
         row_id, task, stored, problem = None, None, None, ("", "")
@@ -251,7 +312,8 @@ class RowReader:
                 row_id = text_of_id(task.inputs.get(column) if column else task.id)
                 task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
-                data = _SORTED.encode([stored.goal, _canonical(decode_output(stored.inputs))])
+                self.columns.update(task.inputs)
+                data = comparable([stored.goal, decode_output(stored.inputs)])
                 answer = encoded_answer(known)
         except AgentRaftError as error:
             failure = error_cause(error)
@@ -264,9 +326,7 @@ class RowReader:
             else:
                 assert task is not None
                 row_id = digest_of_parts(
-                    _SORTED.encode(
-                        _canonical(decode_output(encode_output(task.inputs, TASK_INPUTS)))
-                    )
+                    comparable(decode_output(encode_output(task.inputs, TASK_INPUTS)))
                 ).hex()[:24]
         if stored is not None:
             is_graded = self._settings.answer_column is not None

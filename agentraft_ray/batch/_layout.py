@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -56,7 +56,9 @@ class Layout(msgspec.Struct, omit_defaults=True):
             await table.transact(write)
 
 
-def layout_of(source: Any, schema: Any, first: Sequence[Any]) -> Layout:
+def layout_of(
+    source: Any, schema: Any, first: Sequence[Any], reads: Callable[[str], bool]
+) -> Layout:
     """Return the layout of an input, given its Arrow schema or None, and its first records."""
     layout = Layout(has_tasks=any(isinstance(record, Task) for record in first))
     if is_frame(source):
@@ -71,7 +73,7 @@ def layout_of(source: Any, schema: Any, first: Sequence[Any]) -> Layout:
             layout.kinds[_name(name)] = layout.kinds.get(_name(name)) or scalar_kind(value)
     if schema is not None:
         layout.schema = schema.remove_metadata().serialize().to_pybytes()
-        layout.kinds = layout.kinds or dict.fromkeys(schema.names, "")
+        layout.kinds = layout.kinds or dict.fromkeys(filter(reads, schema.names), "")
     return layout
 
 

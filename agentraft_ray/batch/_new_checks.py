@@ -10,7 +10,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._versions import PipelineVersion, version_after
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Redo
-from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.run_log import RunLogs, is_same
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
 __all__ = ["NewChecks"]
@@ -38,6 +38,8 @@ class NewChecks:
     async def kept(self, entry: Entry, redo: Redo, state: RunState) -> KeptOutputs | None:
         """Return the outputs that the row's next run keeps, or None if it checks none."""
         if entry.input_changed or redo.fresh or redo.forgets or redo.has_undone:
+            return None
+        if entry.moved and not is_same(entry.moved, state.task):
             return None
         edited, parents = await self._changed(version_after(entry, state.versions))
         edited = {*edited, redo.step}

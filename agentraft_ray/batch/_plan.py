@@ -8,10 +8,11 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
-__all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "reject"]
+__all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "dropped_warning", "reject"]
 
 Risk = Literal[
     "changed_effects",
+    "changed_input",
     "expired_name",
     "lost_decisions",
     "mixed_versions",
@@ -65,6 +66,7 @@ class BatchPlan:
             this input and version.
         ignored: The number of changes of the input that the command does not apply: the new rows
             in a retry or fork, and the new, edited and removed rows of a file that was not passed.
+        dropped_columns: The columns that are no longer read, and that kept results may have used.
         skipped: The files of the input that were not read.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
     """
@@ -93,6 +95,7 @@ class BatchPlan:
     uncovered: int = 0
     up_to_date: int = 0
     ignored: int = 0
+    dropped_columns: tuple[str, ...] = ()
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
 
@@ -120,6 +123,8 @@ class BatchPlan:
         """Yield a description of the rows that need attention, without any of their data."""
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
+        if self.dropped_columns:
+            yield dropped_warning(self.dropped_columns)
         if self.expired:
             yield (
                 f"{self.expired:,} rows run again from the start, because their logs have expired. "
@@ -185,6 +190,14 @@ class BatchPlan:
         printer.text(str(self))
 
 
+def dropped_warning(columns: Collection[str]) -> str:
+    """Return the warning about rows that keep their results without some of their columns."""
+    return (
+        f"These columns are no longer read: {', '.join(map(repr, columns)):.500}. Rows that are "
+        "otherwise equal keep their results, which may have used them."
+    )
+
+
 def _stop_texts(stops: dict[Risk, str]) -> list[str]:
     return [f"{text}, or pass allow={risk!r} (--allow {risk})." for risk, text in stops.items()]
 
@@ -196,7 +209,7 @@ def reject(batch: str, stops: dict[Risk, str]) -> None:
         raise PlanRejected(message, batch=batch, risks=tuple(stops))
 
 
-def checked_risks(allow: Allow) -> frozenset[Risk]:
+def checked_risks(allow: str | Collection[str]) -> frozenset[Risk]:
     """Return the values of an `allow` argument, or raise InvalidConfig."""
     given = {allow} if isinstance(allow, str) else set(allow)
     if not given <= set(RISKS):

@@ -20,7 +20,9 @@ from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import counting
-from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
+from agentraft_ray.batch._input import InputRow, RowReader, is_content_id
+from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
@@ -29,7 +31,9 @@ from agentraft_ray.batch._revisions import claimed, compared, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
+from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.checkpoint._batches.table import (
+    BatchSettings,
     BatchTable,
     Change,
     Correction,
@@ -51,7 +55,6 @@ _MAX_READS = 32
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
-_CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
 
@@ -63,6 +66,7 @@ class PlanRequest:
         pipeline: The name of the pipeline that will run the rows.
         version: The id of its `PipelineVersion`.
         selection: The rows to run again as `redo` describes, or None to run the new rows.
+        settings: The settings with which the input is read.
         is_version_chosen: Whether the command itself asks for this version beside others.
         has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
@@ -73,6 +77,7 @@ class PlanRequest:
     allow: frozenset[Risk]
     selection: Selection | None
     redo: Redo
+    settings: BatchSettings
     is_version_chosen: bool = False
     has_bound: bool = False
     shows_progress: bool = False
@@ -105,6 +110,9 @@ class Planner:
         self._is_unchanged = False
         self._queued_rows: list[Entry] = []  # The rows of one chunk that are not counted yet.
         self._expired: set[int] = set()
+        self._turnover = Turnover(logs, table, request.settings, head.size)
+        self._removed_columns: set[str] = set()
+        self._dropped_columns: set[str] = set()
 
     @property
     def input_id(self) -> str:
@@ -131,6 +139,29 @@ class Planner:
                 await self._spool_rows(reader, advance, is_reference=is_reference)
             with self._counting("Hashing the input again", None, "bytes") as advance:
                 await self._note_digest(reader, advance)
+            if self._head.size and self._has_input and not self._allows("partial_input"):
+                await self._find_removed_columns(reader)
+
+    async def _find_removed_columns(self, reader: RowReader) -> None:
+        """Find the columns that the input has lost. Removing an optional key edits its row."""
+        removed = (await Layout.read(self._table)).kinds.keys() - map(str, reader.columns)
+        if removed:
+            entries = await spread_rows(self._table, self._head.size)
+            if tasks := await stored_tasks(self._logs, self._table, entries):
+                self._removed_columns = removed.intersection(*map(cells_of, tasks.values()))
+
+    async def _narrow(self, entries: Sequence[Entry]) -> None:
+        """Mark the input rows that differ from these rows only by dropped columns."""
+        dropped = DroppedColumns(
+            self._logs, self._table, self._request.settings, self._removed_columns
+        )
+        if not (self._has_input and dropped.are_possible):
+            return
+        pairs = [(entry, row) for entry in entries if (row := self._spool.row_at(entry.position))]
+        for position, narrowed in (await dropped.narrowed(pairs)).items():
+            assert narrowed.narrowing is not None
+            self._spool.replace_row(position, narrowed)
+            self._dropped_columns.update(narrowed.narrowing.columns)
 
     async def _has_rows_of(self, reader: RowReader) -> bool:
         """Return True if a comparison would change no row, and no row needs its input to start.
@@ -209,6 +240,7 @@ class Planner:
             chunks = self._table.scan() if is_whole or not selection else selection.chunks()
             with self._counting("Planning", self._head.size if is_whole else None) as advance:
                 async for entries in chunks:
+                    await self._narrow(entries)
                     for entry in entries:
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
@@ -222,7 +254,15 @@ class Planner:
             with_effects_ids=tuple(self._with_effects_ids),
             effects=dict(self._effects.most_common()),
             skipped=self._skipped,
-            stops=self._stops(),
+            dropped_columns=tuple(sorted(self._dropped_columns)),
+            stops=await self._turnover_stops() | self._stops(),
+        )
+
+    async def _turnover_stops(self) -> dict[Risk, str]:
+        if self._allows("changed_input"):
+            return {}
+        return await self._turnover.plan_stops(
+            self._risks["added"], self._spool.starting(), is_partial=self._allows("partial_input")
         )
 
     async def _find_renames(self) -> None:
@@ -292,6 +332,7 @@ class Planner:
             self._counts["up_to_date"] += 1
         self._count_risks(old, new, row)
         if self._has_input:
+            self._turnover.add(old, row)
             await self._count_losses(old, row)
         elif self._has_reference and not self._unreadable:
             self._counts["ignored"] += self._differs_from_reference(old, row)
@@ -353,7 +394,7 @@ class Planner:
         has_moved = self._spool.has_arrival(content)
         self._risks["moved_effects"] += has_moved and old.has_effects
         is_leaving = row is None and not old.is_gone and not self._allows("partial_input")
-        has_no_id = self._head.settings.id_column is None and _CONTENT_ID.fullmatch(old.id or "")
+        has_no_id = self._head.settings.id_column is None and is_content_id(old.id)
         # A retry adds no rows, but marks this one as gone, so the next run would not notice it.
         may_have_returned = has_moved or (is_leaving and self._risks["unknown"])
         if may_have_returned and await self._has_decisions(old):
@@ -440,7 +481,8 @@ class Planner:
             stops |= mixing(
                 head, request.version, head.stale(request.version) - risks["superseded"]
             )
-        if 2 * risks["lost"] > risks["known"]:
+        replaced = risks["added"] if self._allows("changed_input") else 0
+        if 2 * (risks["lost"] - replaced) > risks["known"]:
             stops["partial_input"] = (
                 f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
                 "the input and its ids"
@@ -550,7 +592,8 @@ async def corrections(
             for old in await table.update_many(claims)
             if (not job or old.claim == (job, by_key[old.key].content))
             and (
-                _is_corrected(old, new := compared(old, by_key[old.key])) or new.moved != old.moved
+                _is_corrected(old, new := compared(old, by_key[old.key]))
+                or (new.moved, new.dropped) != (old.moved, old.dropped)
             )
         ]
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
@@ -566,7 +609,8 @@ def _withdrawn(edit: Edit, entry: Entry) -> Entry:
 
 
 def _is_corrected(old: Entry, new: Entry) -> bool:
-    return (new.content, new.correction) != (old.content, old.correction)
+    is_edited = new.content != old.content and new.dropped == old.dropped
+    return is_edited or new.correction != old.correction
 
 
 async def with_known_columns(
@@ -585,7 +629,7 @@ async def with_known_columns(
             row.key
             for row in rows
             if row.task is not None
-            and _CONTENT_ID.fullmatch(row.id or "")
+            and is_content_id(row.id)
             and set(decode_output(row.task.inputs)) != columns
         ]
         if keys and len(await table.positions_of(keys)) < len(keys):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
@@ -57,20 +58,30 @@ def placed(entry: Entry, row: InputRow) -> Entry:
 def compared(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
     entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
+    if row.narrowing is not None and row.narrowing.content == entry.content:
+        entry = replace(entry, content=row.content, dropped=entry.dropped + row.narrowing.columns)
     if entry.status == "pending" and not entry.has_run and entry.content != row.content:
         # A driver that holds the earlier input can then no longer start the row.
         entry = replace(entry, content=row.content)
     if not entry.has_run or entry.content == row.content:
         if entry.has_run and row.task is not None:
-            entry = replace(
-                entry, moved=row.task if row.task.locations != entry.locations else None
-            )
+            entry = replace(entry, moved=row.task if _needs_task(entry, row.task) else None)
         grades = entry.grades if row.answer == entry.answer else None
         entry = replace(entry, correction=None, answer=row.answer, grades=grades)
         return _unqueued(entry) if redo and redo.origin == "input" else entry
     if redo and (known is None or known.content != row.content):
         redo = replace(redo, is_named=False)  # The user selected the row with another input.
     return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
+
+
+def _needs_task(entry: Entry, task: TaskRecord) -> bool:
+    """Return True if the next run of an unchanged row must receive its latest task."""
+    if not entry.dropped:
+        return task.locations != entry.locations
+    # A task with fewer columns repeats every step, but a dropped column may have caused a failure.
+    has_failed = (entry.redo or entry).status == "failed"
+    may_restart = has_failed and not (entry.has_effects or entry.decided or entry.is_undecided)
+    return may_restart or not {*task.locations} <= {*entry.locations}
 
 
 def claimed(entry: Entry, row: InputRow, job: str) -> Entry:

@@ -57,6 +57,12 @@ class Spool:
             "INSERT INTO input VALUES (?, ?, ?, ?)", (position, starts, self._sealed(row), arrival)
         )
 
+    def replace_row(self, position: int, row: InputRow) -> None:
+        """Replace the input for a row of the batch."""
+        self._db.execute(
+            "UPDATE input SET data = ? WHERE position = ?", (self._sealed(row), position)
+        )
+
     def add_arrival(self, position: int, content: bytes) -> None:
         """Note that the document at a known path has other content."""
         self._db.execute("UPDATE input SET arrival = ? WHERE position = ?", (content, position))

@@ -41,18 +41,14 @@ class Workbook:
 
     Args:
         labels: The input columns that identify a row to a reader, which every sheet repeats.
-        mark: The name and the value of a property that identifies the file as an export.
     """
 
-    def __init__(
-        self, file: IO[bytes], results: ResultTable, labels: Sequence[str], mark: tuple[str, str]
-    ) -> None:
+    def __init__(self, file: IO[bytes], results: ResultTable, labels: Sequence[str]) -> None:
         self._inputs, form = results.inputs, results.form
         self._labels = [name for name in labels if name in self._inputs]
         self._folder = tempfile.TemporaryDirectory(prefix="agentraft-")
         options = {"constant_memory": True, "tmpdir": self._folder.name, "use_zip64": True}
         self._book = xlsxwriter.Workbook(file, options)
-        self._book.set_custom_property(*mark)
         self._has_lists = any(form.type.lists())
         number = _unique("row", [*self._inputs, *form.columns])
         first = [number, *self._inputs] if self._has_lists else self._inputs

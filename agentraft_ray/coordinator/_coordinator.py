@@ -261,6 +261,7 @@ class Coordinator(DecisionVerbs):
         *,
         name: str | None = None,
         id_column: str | None = None,
+        columns: Collection[str] | None = None,
         answer_column: str | None = None,
         goal: str | None = None,
         budget: Budget | None = None,
@@ -281,10 +282,13 @@ class Coordinator(DecisionVerbs):
                 each call creates a new batch, to try a pipeline that has only `llm` steps.
             id_column: The column that identifies a row. By default a `Task` is identified by its
                 id, and any other row by its content.
+            columns: The input columns to read, besides the id, the goal and the known answer. Other
+                columns change no row, and reach neither the steps nor the table of results. By
+                default, all are read. Without `id_column`, the selection cannot change.
             answer_column: The column with the known right output of the last step. It is removed
                 from the task, so steps and verifiers never see it. Cells may be empty.
             goal: The goal of every row. By default it is read from the column "goal". Neither is
-                needed unless a step, a check or a judge reads the goal.
+                needed unless a step, a check or a judge reads the goal. It is not a template.
             budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
                 retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
             max_concurrency: The maximum number of rows in progress in each process that runs the
@@ -308,6 +312,7 @@ class Coordinator(DecisionVerbs):
             name = f"trial-{secrets.token_hex(6)}"
         settings = checked_settings(
             id_column=id_column,
+            columns=columns,
             answer_column=answer_column,
             goal=goal,
             budget=budget,

@@ -23,6 +23,7 @@ from agentraft_ray.batch import (
     RowStatus,
     list_batches,
 )
+from agentraft_ray.batch._batch import export_temporary
 from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._plan import BatchPlan
 from agentraft_ray.batch._revisions import is_held
@@ -188,7 +189,7 @@ async def export_batch(
 ) -> FileResponse:
     """Return the table of `agentraft batch export` as a CSV or Excel file."""
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
-    await batch.export(path)
+    await export_temporary(batch, path)
     return FileResponse(
         path, media_type=_TABLE_TYPES[path.suffix], filename=batch.name + path.suffix
     )

@@ -169,4 +169,6 @@ def _arguments(spec: BatchSpec, name: str) -> list[str]:
     arguments = [literal(argument) for argument in arguments]
     if spec.output is not None:
         arguments.append(f"--output={literal(spec.output).replace('{batch}', name)}")
+    if spec.overwrite:
+        arguments.append("--overwrite")
     return arguments

@@ -403,6 +403,10 @@ class BatchSpec(Model):
         default=None,
         description="Where to export the results. `{batch}` is replaced by the batch's name.",
     )
+    overwrite: bool | None = Field(
+        default=None,
+        description="Whether to replace an output that another batch wrote, as on a schedule.",
+    )
     id_column: str | None = Field(
         default=None,
         min_length=1,

@@ -20,7 +20,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._util.locations import open_location
-from agentraft_ray.batch._export import Origin, check_destination
+from agentraft_ray.batch._export import check_destination
 from agentraft_ray.batch._sources import open_source
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -61,9 +61,9 @@ def test_folders_and_globs(place: str, request: pytest.FixtureRequest) -> None:
 
 
 def test_export_must_not_match_the_glob(tmp_path: Path) -> None:
-    check_destination(tmp_path / "out.csv", Origin("", ()), [f"{tmp_path}/*.pdf"])
+    check_destination(tmp_path / "out.csv", [f"{tmp_path}/*.pdf"])
     with pytest.raises(InvalidConfig, match="outside the input"):
-        check_destination(tmp_path / "out.csv", Origin("", ()), [f"{tmp_path}/*.csv"])
+        check_destination(tmp_path / "out.csv", [f"{tmp_path}/*.csv"])
 
 
 @pytest.mark.smoke

@@ -243,7 +243,7 @@ async def test_batch_reads_from_and_exports_to_s3(s3: str) -> None:
         for status, count in [("failed", 0), ("succeeded", 4), ("failed", 0)]:
             assert await batch.export(f"{s3}/out.jsonl", status=status) == count
         location.write("other/part-00003.parquet", location.read("in/a.parquet"))
-        with pytest.raises(InvalidConfig, match="an export of this batch"):
+        with pytest.raises(InvalidConfig, match="not written by batch"):
             await batch.export(f"{s3}/other/")
     assert [file.name for file in location.files("out")] == ["out/part-00000.parquet"]
     assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))[
@@ -355,7 +355,7 @@ async def test_export_replaces_no_foreign_file(
 async def test_export_keeps_the_parts_of_another_batch(tmp_path: Path) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:
         await coordinator.batch(tickets(2), name="monday", goal="Reply").aio.run(output=tmp_path)
-        with pytest.raises(InvalidConfig, match="an export of this batch"):
+        with pytest.raises(InvalidConfig, match="not written by batch"):
             await coordinator.batch(tickets(1), name="tuesday", goal="Reply").aio.run(
                 output=tmp_path
             )
@@ -363,7 +363,7 @@ async def test_export_keeps_the_parts_of_another_batch(tmp_path: Path) -> None:
         namesake = staging.batch(tickets(1), name="monday", goal="Reply").aio
         await namesake.run()
         for output in (tmp_path, tmp_path / "part-00000.parquet"):
-            with pytest.raises(InvalidConfig, match="not marked as an export of this batch"):
+            with pytest.raises(InvalidConfig, match="not written by batch"):
                 await namesake.export(output)
     assert pq.read_table(tmp_path).num_rows == 2
 

@@ -138,7 +138,7 @@ async def test_workbook_has_a_sheet_for_each_list(tmp_path: Path) -> None:
         for _ in range(2):
             await batch.export(tmp_path / "out.xlsx")
         openpyxl.Workbook().save(tmp_path / "own.xlsx")
-        with pytest.raises(InvalidConfig, match="not marked as an export"):
+        with pytest.raises(InvalidConfig, match="not written by batch"):
             await batch.export(tmp_path / "own.xlsx")
     day = dt.datetime.fromisoformat("2026-10-01")
     assert sheets(tmp_path / "out.xlsx") == {

@@ -143,7 +143,7 @@ async def test_similar_file_is_not_replaced(
     coordinator: Coordinator, tmp_path: Path, text: str
 ) -> None:
     (tmp_path / "own.csv").write_text(text)
-    with pytest.raises(InvalidConfig, match="not marked as an export"):
+    with pytest.raises(InvalidConfig, match="not written by batch"):
         await batch_of(coordinator, tickets(1)).run(output=tmp_path / "own.csv")
 
 

@@ -399,3 +399,14 @@ def test_new_check_sends_stored_outputs_to_review(agentraft: Agentraft, project:
     assert (status["waiting"], status["cost"]["tokens"]) == (1, 300)
     listed = agentraft("review", "list", "--batch", "checked", "--order", "score").out
     assert "row checked1  score 1.00" in listed
+
+
+@pytest.mark.slow
+def test_columns_and_overwrite(agentraft: Agentraft, project: Path) -> None:
+    command = [*run_command(project, "night", 1), "--column", "city", "-o", "night-out.csv"]
+    (project / "night.csv").write_text("order,city,at\n1,Oslo,Monday\n")
+    for arguments in (command, ["batch", "export", "night", "night-out.csv"]):
+        (project / "night-out.csv").write_text("notes")
+        assert "--overwrite" in agentraft(*arguments, code=2).err
+        agentraft(*arguments, "--overwrite")
+        assert (project / "night-out.csv").read_text().startswith("order,city,output,")

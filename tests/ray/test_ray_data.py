@@ -122,6 +122,20 @@ def test_slow_rows_leave_no_slot_idle(
     assert [row["status"] for row in results] == ["succeeded"] * 24
 
 
+def test_new_timestamp_stops_the_stage(cluster: Cluster) -> None:
+    def dump(day: int) -> ray.data.Dataset:
+        return ray.data.from_arrow(pa.table({"id": range(12), "day": [day] * 12}))
+
+    with wrap(Step("day", lambda ctx: ctx.task.inputs["day"]), cluster=cluster) as coordinator:
+        batch = coordinator.batch(name=uuid.uuid4().hex, id_column="id")
+        batch.process([{"id": row, "day": 1} for row in range(12)])
+        with pytest.raises(Exception, match="These columns differ: 'day'"):
+            batch.map_dataset(dump(2)).take_all()
+        batch.map_dataset(dump(3), allow="changed_input").take_all()
+        narrow = coordinator.batch(name=batch.name, columns=["id"])
+        assert [row["output"] for row in narrow.map_dataset(dump(4)).take_all()] == ["3"] * 12
+
+
 def test_invalid_arguments_are_rejected(cluster: Cluster) -> None:
     for batch, options, message in [
         (batch_on(cluster), {}, "must be a Ray Dataset"),

@@ -46,6 +46,26 @@ def effects(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return happened
 
 
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.usefixtures("_with_token_limit", "provider")
+async def test_export_makes_one_backup(url: str, tmp_path: Path) -> None:
+    (folder := tmp_path / "exports").mkdir()
+    async with shop.coordinator(url, BOUND) as coordinator:
+        batch = coordinator.batch(name="claims").aio
+        for output, name, pattern in (
+            (folder / "out.csv", "out.csv", "out.csv.*.backup"),
+            (folder, "part-00001.parquet", "_part-*.backup"),
+        ):
+            (folder / name).write_text("earlier")
+            await batch.export(output)
+            await batch.export(output)
+            (folder / name).write_text("edited")
+            with pytest.raises(InvalidConfig, match="overwrite"):
+                await batch.export(output)
+            assert [path.read_text() for path in folder.glob(pattern)] == ["earlier"]
+
+
 @pytest.mark.smoke
 @pytest.mark.server
 @pytest.mark.usefixtures("_with_token_limit")

@@ -13,6 +13,8 @@
 | `p<version>` | the plan of that version |
 | `audit.sample`, `audit.r<position>` | the sample of the audit, and its rows |
 | `layout` | the columns and types of the latest input |
+| `export.<key>` | a mark for the digest of each file that the batch has exported |
+| `export.to.<key>` | a mark for each destination of a legacy batch that needs no more backups |
 | `retention` | the plain `Retention` that its runs inherit |
 | `evaluator`, `evaluator-<id>` | the plain leases of an evaluation; see `expire_copies` |
 | `+` | the journal: the increments that `head` and the pages do not include yet |
@@ -145,6 +147,14 @@ class BatchSettings(msgspec.Struct, frozen=True):
     max_failure_rate: float | None = None
     canary: int = 0
     answer_column: str | None = None
+    columns: tuple[str, ...] | None = None
+
+    def reads(self, column: str) -> bool:
+        """Return True if a column is selected, or holds the id, the known answer or the goal."""
+        if self.columns is None or column in self.columns:
+            return True
+        is_goal = column == "goal" and self.goal is None
+        return is_goal or column in (self.id_column, self.answer_column)
 
 
 def key_of(salt: bytes, row_id: str, occurrence: int = 0) -> str:
@@ -157,7 +167,13 @@ def audit_field(position: int) -> str:
     return f"audit.r{position}"
 
 
-def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
+def _are_names(value: object) -> bool:
+    if isinstance(value, str) or not isinstance(value, Collection):
+        return False
+    return len(value) > 0 and all(isinstance(name, str) for name in value)
+
+
+def checked_settings(*, budget: Budget | None, **given: object) -> dict[str, Any]:
     """Validate batch settings, and return those that are not None as `BatchSettings` fields.
 
     Raises InvalidConfig if a setting is invalid.
@@ -165,6 +181,7 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
     rules: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
         "answer_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
+        "columns": ("a non-empty list of column names", _are_names),
         "goal": ("a string", lambda value: isinstance(value, str)),
         "max_concurrency": ("a positive integer", lambda value: type(value) is int and value > 0),
         "max_failure_rate": (
@@ -178,6 +195,8 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
         requirement, is_valid = rules[name]
         if not is_valid(value):
             raise InvalidConfig(f"{name} must be {requirement}, got {value!r:.100}.")
+    if "columns" in settings:
+        settings["columns"] = tuple(sorted({*map(str, settings["columns"])}))
     if budget is None:
         return settings
     if not isinstance(budget, Budget) or budget.attempts is not None or budget.seconds is not None:
@@ -317,7 +336,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         duplicates: The contents that have failed as duplicates of this row in a job.
         is_erased: Whether only the row's key and cost remain. Such a row never changes again.
         locations: The locations of the files in the task of its run.
-        moved: The latest task, if only the locations differ. The row's next run receives it.
+        moved: The latest task, if only the locations differ, or a failed row has `dropped` columns.
+            The row's next run receives it.
         rejected_task: The inputs of an invalid row, such as a duplicate, which no log holds.
         label: The encoded label in a data frame's index, unless that index only counts the rows.
         rank: The row's place in the latest complete input, or None if that is its position.
@@ -325,6 +345,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         cause_kind: The stored value of `kind`, which release 0.4 lacks.
         steps: See `RunTotals.steps`.
         is_unverified: Whether the row's latest wait is for an output whose verifier could not run.
+        dropped: The columns of its run's task that are no longer read. `content` omits them.
     """
 
     position: int
@@ -375,6 +396,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     is_unverified: bool = False
     score: float | None = None
     finding: str = ""
+    dropped: tuple[str, ...] = ()
 
     @property
     def kind(self) -> str:
@@ -503,6 +525,7 @@ class Head(Counters):
         known_input: The `RowReader.digest` of the files that were last read to their end, and the
             `RowChecksum` of their rows.
         version_columns: The output columns of the latest version, and of the versions with rows.
+        records_exports: Whether the batch has recorded its exports since it was created.
     """
 
     salt: bytes
@@ -538,6 +561,12 @@ class Head(Counters):
     pause_failure: str | None = None
     known_input: tuple[bytes, bytes] | None = None
     version_columns: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
+    records_exports: bool = False
+
+    @property
+    def is_legacy(self) -> bool:
+        """True if release 0.5 or an earlier release created the batch."""
+        return bool(self.salt) and not self.records_exports
 
     def pause_reason(self, *, is_redacted: bool = False) -> str:
         """Return the reason for the pause, or "". Unless it is redacted, it may quote a row."""
@@ -943,6 +972,7 @@ class BatchTable:
             rules=secrets.token_bytes(12),
             unread=unread,
             retention_s=math.ceil(retention.id_s),
+            records_exports=True,
         )
         values = {
             "head": self._fields.encrypt(head.salt, "head", _encode(head)),

@@ -672,6 +672,9 @@ spec:
                 pattern: ^(s3://[^/]|/)
                 type: string
                 description: Where to export the results. `{batch}` is replaced by the batch's name.
+              overwrite:
+                type: boolean
+                description: Whether to replace an output that another batch wrote, as on a schedule.
               idColumn:
                 maxLength: 256
                 minLength: 1
@@ -711,6 +714,7 @@ spec:
                 items:
                   enum:
                   - changed_effects
+                  - changed_input
                   - expired_name
                   - lost_decisions
                   - mixed_versions
@@ -718,7 +722,7 @@ spec:
                   - repeated_effects
                   - stored_input
                   type: string
-                maxItems: 7
+                maxItems: 8
                 type: array
                 description: The risks to accept if the batch continues with another input or image.
               schedule:
