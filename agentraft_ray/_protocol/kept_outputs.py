@@ -64,7 +64,7 @@ def kept_outputs(
     parents: Collection[str],
     on_reject: OnReject,
 ) -> KeptOutputs | None:
-    """Return the outputs that a fork keeps, or None if none of them needs a check.
+    """Return the outputs that a fork keeps, or None if no new verifier concerns the run.
 
     Args:
         origin: The run to fork.
@@ -100,9 +100,23 @@ def kept_outputs(
             checked.add(name)
         if replays:
             replayed.add(name)
-    if not checked:
+    is_waiting = not kept.isdisjoint(map(old.name, origin.proposed))
+    if not checked and not (is_waiting and _has_later_check(origin, plan, excluded, parents)):
         return None
     return KeptOutputs(frozenset(kept), frozenset(checked), frozenset(replayed), on_reject)
+
+
+def _has_later_check(
+    origin: RunState, plan: Plan, edited: Collection[str], parents: Collection[str]
+) -> bool:
+    """Return True if only the verifiers have changed of a step that has no output yet."""
+    for step in range(plan.size):
+        index, name = origin.plan.index_of(plan.name(step)), plan.step(step).name
+        if index is None or name in edited or _has_output(origin, index):
+            continue
+        if name in parents or origin.plan.verifiers(index) != plan.verifiers(step):
+            return True
+    return False
 
 
 def _parents_first(plan: Plan) -> Sequence[int]:

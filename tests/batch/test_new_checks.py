@@ -257,6 +257,21 @@ async def test_waiting_output_of_a_dependent_is_kept(office: Office) -> None:
     assert (plan.checked, office.calls) == (2, {})
 
 
+@pytest.mark.parametrize("verifier", [doubts, lambda output: 1 / (200 - output) > 0])
+async def test_waiting_output_before_the_new_check_is_kept(office: Office, verifier: Any) -> None:
+    limits = Limits(verifier_retry_delay_s=0.001)
+    read, book = office.steps(verifier, max_retries=0)
+    await (await office.open([read, book], limits=limits)).run()
+    checked = Step("book", office.book, verifier=office.counted("new"))
+    batch = await office.open([read, checked], limits=limits)
+    assert (await batch.plan("retry", stale=True)).checked == 2
+    await batch.retry(stale=True)
+    assert (await office.results(), office.calls) == (["booked 10", "waiting"], {"new": 1})
+    await office.decide("accept")
+    assert await office.results() == ["booked 10", "booked 200"]
+    assert office.calls == {"new": 2, "book": 1}
+
+
 async def test_finding_stands_until_its_verifier_is_removed(office: Office) -> None:
     other = office.counted("other")
     await office.run(office.steps(doubts, max_retries=0))
