@@ -37,7 +37,8 @@ def lean_ray(*keeps: str, preload: Iterable[str] = ()) -> dict[str, str]:
     Args:
         *keeps: The helpers to run anyway: "dashboard_agent" for metrics, that and "dashboard" for
             jobs, and "runtime_env_agent" for runtime environments.
-        preload: Additional modules that a node imports once for all its workers.
+        preload: Additional modules that a node imports once for all its workers. Importing them
+            must not draw random ids, because every fork would then draw the same ones.
     """
     if os.environ.get("STOCK_RAY") or not version("ray").startswith(_RELEASE):
         return {"PYTHONPATH": str(_FOLDER.parents[1]), "RAY_USAGE_STATS_ENABLED": "0"}

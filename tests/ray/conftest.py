@@ -78,7 +78,7 @@ def two_cpus() -> Iterator[Any]:
     """Start a separate two-CPU Ray cluster whose workers have Ray Data preloaded."""
     _open.close()
     with running_ray(
-        lean_ray(preload=("pandas", "ray.data", "agentraft_ray.cluster._ray_data")), num_cpus=2
+        lean_ray(preload=("pandas", "pyarrow.dataset", "pyarrow.parquet")), num_cpus=2
     ) as found:
         yield found
 

@@ -119,7 +119,7 @@ def test_slow_rows_leave_no_slot_idle(
     with wrap(Step("wait", wait_for_fast_rows, max_retries=0), cluster=cluster) as coordinator:
         batch = coordinator.batch(name=uuid.uuid4().hex, id_column="id", max_concurrency=slots)
         results = batch.map_dataset(ray.data.from_arrow(rows), actors=actors).take_all()
-    assert [row["status"] for row in results] == ["succeeded"] * 24
+    assert [(row["status"], row["reason"]) for row in results] == [("succeeded", None)] * 24
 
 
 def test_invalid_arguments_are_rejected(cluster: Cluster) -> None:
