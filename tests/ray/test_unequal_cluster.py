@@ -155,6 +155,25 @@ def test_generator_shares_the_only_gpu_with_its_judge_and_survives_its_node(
     assert "broken weights" in str(wrap(step, **options).run_sync(Task("", rows[1])).waiting_for)
 
 
+def test_requests_queue_in_the_server(
+    unequal: UnequalCluster, cluster: Cluster, tmp_path: Path
+) -> None:
+    control, address = tmp_path / "narrow", unequal.address("narrow")
+    publish(instruct(control, "Oslo", control=str(control)), address)
+    engine = {"max_requests": 2, "scaling": Scaling(target_queue_depth=1)}
+    step = Step("city", llm("Which city? {text}", model=f"vllm:{address}", engine=engine))
+    batch = wrap(step, cluster=cluster).batch([{"text": n} for n in range(6)], name="queue")
+    with ThreadPoolExecutor() as threads:
+        (control / "hold").touch()
+        ended = threads.submit(batch.run)
+        try:
+            until(lambda: events(control).count("held") == 6)
+        finally:
+            (control / "hold").unlink()
+        assert ended.result().succeeded == 6
+    until(lambda: not unequal.used_gpus())
+
+
 def test_run_that_waits_for_a_human_keeps_no_gpu(
     unequal: UnequalCluster, cluster: Cluster, rejecting: Callable
 ) -> None:
