@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import pypdfium2
 from cachetools import LRUCache, cached
-from PIL import ExifTags, Image, ImageOps
+from PIL import ExifTags, Image, ImageOps, ImagePalette, TiffImagePlugin
 from pypdfium2 import raw
 
 from agentraft_ray._values.decoders import open_image, open_pdf, page_count
@@ -151,12 +151,21 @@ def _frames(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
     with open_image(data, file.media_type, repr(file)) as image:
         for number in page_numbers(file):
             image.seek(number - 1)
+            _repair_color_table(image)
             if len(data) <= fit.kept_bytes and _is_portable(image, fit):
                 image.draft(None, (1, 1))
                 image.load()  # Decoding checks the file.
                 yield Attachment(data, file.media_type)
             else:
                 yield _fitted(image, fit)
+
+
+def _repair_color_table(image: Image.Image) -> None:
+    """Read a TIFF's color table of 8 bits as libtiff does. Pillow assumes 16, and shows black."""
+    if isinstance(image, TiffImagePlugin.TiffImageFile) and image.mode in ("P", "PA"):
+        table = image.tag_v2[TiffImagePlugin.COLORMAP]
+        if max(table) < 256:
+            image.palette = ImagePalette.raw("RGB;L", bytes(table))
 
 
 def _is_portable(image: Image.Image, fit: Fit) -> bool:

@@ -23,7 +23,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "cluster": ("ray", "uvloop"),
     "batch": ("boto3", "pandas", "pyarrow"),
     "archive": ("boto3", "pyarrow"),
-    "files": ("PIL", "cachetools", "pypdfium2"),
+    "files": ("PIL", "cachetools", "markdownify", "pypdfium2", "selectolax"),
     "heic": ("pillow_heif",),
     "excel": ("xlsxwriter",),
     "grounding": _GROUNDING,

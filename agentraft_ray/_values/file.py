@@ -15,7 +15,7 @@ from typing import IO, Any, NamedTuple, final
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.object_stores import open_object, remote_url
-from agentraft_ray._values.mail import MailFile, is_mail, unpack_mail
+from agentraft_ray._values.mail import Html, MailFile, is_mail, unpack_mail
 from agentraft_ray._values.media_types import (
     MAIL,
     TEXT,
@@ -24,7 +24,7 @@ from agentraft_ray._values.media_types import (
     has_pages,
     media_type_of,
 )
-from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile
+from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile, MissingExtra
 
 _CHUNK_BYTES = 1024 * 1024
 _MAX_TEXT_BYTES = 20_000_000  # No model's context holds more.
@@ -206,12 +206,21 @@ def read_parts(file: File) -> list[str | MailFile]:
     data = file.read()
     try:
         if is_mail(io.BytesIO(data)):
-            return list(unpack_mail(data))
+            return [_text_of(it) if isinstance(it, Html) else it for it in unpack_mail(data)]
         return [data.decode(encoding_of(data))]
+    except MissingExtra:
+        raise
     except UnicodeError as error:
         raise InvalidFile(f"{file!r} must be UTF-8 text: {error}. Convert it.") from None
     except ValueError as error:
         raise InvalidFile(f"{file!r} is an unreadable mail: {error}. Print it to PDF.") from None
+
+
+def _text_of(html: Html) -> str:
+    with importing_extra("Reading an HTML mail", "files"):
+        from agentraft_ray._values.html_text import text_of_html  # noqa: PLC0415
+
+    return f"{text_of_html(str(html))}\n"
 
 
 def attached_file(attachment: MailFile) -> File:

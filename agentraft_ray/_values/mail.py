@@ -21,8 +21,13 @@ _HEADERS = re.compile(rb"(?:From .*\n)?(?:[\w.-]+:.*\n(?:[ \t].*\n)*+)++\r?\n")
 _MIME_HEADER = re.compile(rb"(?im)^(?:mime-version|content-type|content-transfer-encoding):")
 _MAIL_HEADER = re.compile(rb"(?im)^(?:from|to|subject|mime-version):")
 _SHOWN_HEADERS = ("From", "Reply-To", "To", "Cc", "Bcc", "Date", "Subject", "Message-ID")
-# The parsers of addresses and ids raise errors for headers that mail programs accept.
-_POLICY: Any = email.policy.default.clone(header_factory=HeaderRegistry(use_default_map=False))
+_META_CHARSET = re.compile(rb"""(?i)<meta\s[^<>]{0,200}charset\s*=\s*["']?(?!utf-16)([\w-]+)""")
+# For each transfer encoding, a header that the encoding cannot produce. Some programs declare an
+# encoding for a forwarded mail without applying it.
+_UNENCODED = {
+    "base64": re.compile(r"\A.*:"),
+    "quoted-printable": re.compile(r"(?i)\b(?:charset|boundary)=(?!3D|\s)"),
+}
 # These labels stand for larger character sets (WHATWG Encoding Standard).
 _CHARSETS = {
     "us-ascii": "cp1252",
@@ -35,6 +40,35 @@ _CHARSETS = {
     "euc-kr": "cp949",
     "ks_c_5601-1987": "cp949",
 }
+
+
+class _Part(EmailMessage):
+    """A part that keeps an encoded message as text. Python would parse it without decoding it."""
+
+    @property
+    def transfer_encoding(self) -> str:
+        return str(self.get("Content-Transfer-Encoding", "")).strip().lower()
+
+    @property
+    def declared_type(self) -> str:
+        return super().get_content_type()
+
+    def get_content_type(self) -> str:
+        if self.declared_type.startswith("message/") and self.transfer_encoding in _UNENCODED:
+            return TEXT
+        return self.declared_type
+
+
+# The parsers of addresses and ids raise errors for headers that mail programs accept.
+_POLICY: Any = email.policy.default.clone(
+    header_factory=HeaderRegistry(use_default_map=False), message_factory=_Part
+)
+
+
+class Html(str):
+    """The decoded markup of an HTML part."""
+
+    __slots__ = ()
 
 
 class MailFile(NamedTuple):
@@ -70,11 +104,21 @@ def _parts_of(part: Any) -> Iterator[str | MailFile]:
         for inner in part.get_payload():
             yield from _parts_of(inner)
         yield (part.epilogue or "").rstrip()  # In a mailbox, it holds the further messages.
+    elif part.declared_type in ("message/rfc822", "message/global", "message/news"):
+        yield from unpack_mail(_forwarded(part))
     elif not part.get_content_subtype().endswith("-signature"):
         yield from _content_of(part)
     for defect in part.defects:
         if not isinstance(defect, InvalidMultipartContentTransferEncodingDefect):
             raise ValueError(f"it is cut off or damaged ({type(defect).__name__})")  # noqa: TRY004
+
+
+def _forwarded(part: _Part) -> bytes:
+    encoding = part.transfer_encoding
+    if _UNENCODED[encoding].search(cast("str", part.get_payload())):
+        encoding = "8bit"
+    part.replace_header("Content-Transfer-Encoding", encoding)
+    return cast("bytes", part.get_payload(decode=True))
 
 
 def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
@@ -84,13 +128,20 @@ def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
     if name and is_mail(io.BytesIO(data)):
         yield from unpack_mail(data)
     elif media_type == TEXT or (media_type == UNKNOWN and part.get_content_maintype() == "text"):
-        yield _decoded(data, part.get_content_charset("us-ascii"), name or "its text")
+        is_html = part.get_content_type() == "text/html"
+        charset = part.get_content_charset("us-ascii")
+        text = _decoded(data, charset, name or "its text", is_html=is_html)
+        yield Html(text) if is_html else text
     else:
         yield MailFile(name or part.get_content_type(), data)
 
 
-def _decoded(data: bytes, charset: str, name: str) -> str:
+def _decoded(data: bytes, charset: str, name: str, *, is_html: bool) -> str:
     detected = [encoding_of(data)] if charset == "us-ascii" else []
+    if detected and is_html and (meta := _META_CHARSET.search(data)):
+        label = meta[1].decode().lower()
+        # ISO 2022 has seven bits, so it would also pass as UTF-8.
+        detected.insert(0 if label.startswith("iso-2022") else 1, _CHARSETS.get(label, label))
     for encoding in (*detected, _CHARSETS.get(charset, charset)):
         with contextlib.suppress(UnicodeError, LookupError):
             return data.decode(encoding)

@@ -51,6 +51,7 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._answers import Compare
+from agentraft_ray.batch._arrow_views import rows_at
 from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
@@ -591,7 +592,7 @@ class AsyncBatch:
             found = await self._rows(table, entries)
             if isinstance(rows, arrow().Table):
                 kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
-                block = rows.take(arrow().array(kept, "int64")) if None in kept else rows
+                block = rows_at(rows, kept) if None in kept else rows
                 return columns.beside(block, [*map(columns.values, found)])
             results = ResultTable(self._client.logs.cipher, layout, columns, None)
             included = Included(self._client, head.settings, layout, None, ())

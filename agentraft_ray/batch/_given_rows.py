@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray.batch._arrow_views import rows_at
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._revisions import with_duplicate
-from agentraft_ray.batch._schema import arrow
 from agentraft_ray.batch._sources import is_frame
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.errors import InvalidConfig
@@ -91,4 +91,6 @@ def selected(source: Any, mask: Sequence[bool], inputs: Sequence[str] | None) ->
         source = with_columns(source, inputs)
     if all(mask):
         return source
-    return source.loc[mask] if is_frame(source) else source.filter(arrow().array(mask))
+    if is_frame(source):
+        return source.loc[mask]
+    return rows_at(source, [at for at, is_selected in enumerate(mask) if is_selected])

@@ -53,14 +53,18 @@ _SORTED = Codec(sort_keys=True, omits_locations=True)
 
 
 class _Table(Protocol):
-    """An Arrow table, a pandas data frame or a Ray Dataset."""
+    """A data frame or a Ray Dataset."""
 
     @property
     def columns(self) -> Any: ...
 
 
-BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
-"""A path, URL or glob, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
+class _ArrowStream(Protocol):
+    def __arrow_c_stream__(self) -> object: ...
+
+
+BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table | _ArrowStream
+"""A path, URL or glob, an iterable of rows, a data frame, an Arrow stream, or a Ray Dataset."""
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):

@@ -21,7 +21,7 @@ __all__ = ["InputFile", "list_files", "matches_glob"]
 
 # The folder that marks each table format, the pattern of a file in it, and the format's reader.
 _TABLE_FORMATS = {
-    "_delta_log": (r".+", "ray.data.read_delta"),
+    "_delta_log": (r".+", "deltalake.DeltaTable(path).scan()"),
     ".hoodie": (r".+", "ray.data.read_hudi"),
     "metadata": (r"[^/]+\.metadata\.json(\.gz)?", "ray.data.read_iceberg"),
     "_spark_metadata": (r".+", "Spark"),
@@ -115,6 +115,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
             "The input of a batch must be a file or a non-empty directory, but no files were "
             f"found at {remote_url(url) or url!r}."
         )
+    _reject_datasets(location, visible)
     if isinstance(system, _LocalFiles):
         _reject_outside_links(root, visible)
     files = [
@@ -160,6 +161,25 @@ def _reject_outside_links(root: str, names: Iterable[str]) -> None:
                 f"Input files must be inside {root!r}, got {name!r}, which a symbolic link places "
                 "outside it. Replace the link with a copy, or pass its target as the input."
             )
+
+
+def _reject_datasets(location: str, names: list[str]) -> None:
+    """Reject the folders of Lance and Hugging Face, whose files would be taken for documents."""
+    known = set(names)
+    for name in names:
+        if not name.endswith((".lance", ".arrow")):
+            continue
+        folder = f"{location}/{name}".rpartition("/")[0]
+        if name.endswith(".lance"):
+            kind = "Lance"
+            rows = f"lance.dataset({folder.removesuffix('/data')!r}).scanner().to_reader()"
+        elif str(PurePosixPath(name).with_name("state.json")) in known:
+            kind, rows = "Hugging Face", f"datasets.load_from_disk({folder!r})"
+        else:
+            continue
+        raise InvalidConfig(
+            f"The input must be plain files, got a {kind} dataset. Pass {rows} as the rows."
+        )
 
 
 def _reject_tables(paths: Iterable[str]) -> None:

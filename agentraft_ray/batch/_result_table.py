@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.batch._arrow_views import without_views
 from agentraft_ray.batch._column_types import cell_text
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._results import BatchRow
@@ -147,7 +148,8 @@ class ResultTable:
     def _declared_types(self) -> dict[str, Any]:
         pa, layout = arrow(), self._layout
         types = {name: arrow_type(kind) for name, kind in layout.kinds.items() if kind}
-        for field in pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ():
+        fields = pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ()
+        for field in map(without_views, fields):
             if pa.types.is_dictionary(field.type):  # The order of categories is not stored.
                 types[field.name] = pa.dictionary(field.type.index_type, field.type.value_type)
             elif field.type != pa.null():

@@ -16,6 +16,7 @@ from agentraft_ray._values.codec import MAX_NESTING
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_like
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.batch._arrow_views import rows_at
 from agentraft_ray.batch._column_types import (
     MISFIT,
     SCALARS,
@@ -267,7 +268,8 @@ class ResultColumns:
         form = self.arranged(inputs, explode, (lambda: values) if explode else None)
         rows = [(at, record) for at, own in enumerate(values) for record in form.nested(own)]
         if len(rows) > len(values):
-            source = source.take([at for at, _ in rows])
+            positions = [at for at, _ in rows]
+            source = rows_at(source, positions) if is_arrow else source.take(positions)
         arrays, schema = form.arrays([record for _, record in rows]), form.schema()
         if is_arrow:
             return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))

@@ -1,6 +1,6 @@
 """Reads the records of files, tables and iterables exactly, or rejects them.
 
-pandas, Arrow and Ray are recognized without importing them. Everything here blocks.
+pandas, Polars, Arrow and Ray are recognized without importing them. Everything here blocks.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ import urllib.parse
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, Literal, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import has_pages, type_by_name
+from agentraft_ray.batch._arrow_streams import open_stream
 from agentraft_ray.batch._input_files import InputFile, list_files
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -49,12 +51,18 @@ _SPARK_LEGACY_KEYS = (b"org.apache.spark.legacyDateTime", b"org.apache.spark.leg
 _FIRST_PORTABLE_YEAR = 1900
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
 _MAX_COUNTED_BYTES = 16 * 1024 * 1024  # Counting the rows of more text would delay the first row.
+_MAX_EXAMINED_FILES = 32  # A folder in an object store may hold a million JSON documents.
+_MAX_EXAMINED_LINE_CHARS = 64 * 1024 * 1024
+_COMPRESSIONS = (".gz", ".zst", ".zstd")
+# pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
+_DAMAGE = (ValueError, EOFError, zlib.error, OSError)
 _SKIPPING = "Skipping input files whose name or folder starts with . or _: %.500s"
 _FORMATS = {
     ".parquet": "parquet",
     ".pq": "parquet",
     ".jsonl": "jsonl",
     ".ndjson": "jsonl",
+    ".json": "jsonl",  # See `_are_json_lines`.
     ".csv": "csv",
     ".tsv": "tsv",
 }
@@ -88,37 +96,42 @@ class Source(NamedTuple):
     tables: tuple[InputFile, ...] = ()
 
 
-def open_source(source: object) -> Source:
+def open_source(source: Any) -> Source:
     """Open the input of a batch, or raise `InvalidConfig`."""
     if isinstance(source, (str, os.PathLike)):
         return _open_files(os.fspath(source))
-    schema = getattr(source, "schema", None)
-    return Source(
-        *_open_rows(source), schema=schema if _is_instance(schema, "pyarrow", "Schema") else None
-    )
-
-
-def _open_rows(source: Any) -> tuple[int | None, Iterator[Any]]:
-    if is_frame(source):
-        return len(source), _frame_records(source)
-    if is_arrow_table(source):
-        return len(source), _arrow_records(source.to_batches())
-    if _is_instance(source, "pyarrow", "RecordBatch"):
-        return len(source), _arrow_records([source])
-    if _is_instance(source, "pyarrow", "RecordBatchReader"):
-        return None, _arrow_records(source)
+    if is_frame(source):  # Arrow would change or reject the cells of its object columns.
+        return Source(len(source), _frame_records(source))
     if _is_instance(source, "ray.data", "Dataset"):
         # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
-        return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
+        blocks = source.iter_batches(batch_size=None, batch_format="pyarrow")
+        return Source(None, _arrow_records(blocks))
+    if _is_instance(source, "polars", "DataFrame") or _is_instance(source, "polars", "LazyFrame"):
+        source = _polars_stream(source)
+    if hasattr(source, "__arrow_c_stream__"):
+        stream = open_stream(source)
+        return Source(stream.total, _arrow_records(stream.batches), schema=stream.schema)
     # Iterating over such a table would yield its columns instead of its rows.
-    is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")
+    is_other_table = hasattr(source, "__dataframe__")
     if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
-        kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
         raise InvalidConfig(
-            f"The rows of a batch must be {kinds}, got "
-            f"{type(source).__module__}.{type(source).__name__}."
+            "The rows of a batch must be an iterable of rows, a path, a table with "
+            f"__arrow_c_stream__, or a Ray Dataset, got {type(source).__module__}."
+            f"{type(source).__name__}. For DuckDB, pass connection.sql(query); for Delta, "
+            "table.scan(); for a Lance or Arrow dataset, dataset.scanner().to_reader()."
         )
-    return len(source) if isinstance(source, Sized) else None, iter(source)
+    return Source(len(source) if isinstance(source, Sized) else None, iter(source))
+
+
+def _polars_stream(frame: Any) -> Any:
+    polars = sys.modules["polars"]
+    # Polars exports the addresses of Python objects, as bytes.
+    if names := [name for name, kind in frame.collect_schema().items() if kind == polars.Object]:
+        raise InvalidConfig(
+            f"The columns of a Polars frame must not have the type Object, got {names!r:.500}. "
+            "Pass frame.iter_rows(named=True)."
+        )
+    return frame.collect_batches() if isinstance(frame, polars.LazyFrame) else frame
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
@@ -175,20 +188,70 @@ def _arrow_record(row: Any) -> Any:
     return Unreadable(reason, repr(cells)) if reason else cells
 
 
+def _is_compressed(name: str) -> bool:
+    return name.lower().endswith(_COMPRESSIONS)
+
+
+def _suffix(name: str) -> str:
+    return Path(Path(name).stem if _is_compressed(name) else name).suffix.lower()
+
+
 def _format(name: str) -> str | None:
-    return _FORMATS.get(Path(name.lower().removesuffix(".gz")).suffix)
+    return _FORMATS.get(_suffix(name))
+
+
+def _json_shape(file: InputFile) -> Literal["empty", "one_line", "lines", "document"]:
+    """Return whether a file starts with an object on one line, and whether more lines follow."""
+    with _open_text(file) as text:
+        lines = filter(str.strip, iter(partial(text.readline, _MAX_EXAMINED_LINE_CHARS), ""))
+        if not (first := next(lines, "").strip()):
+            return "empty"
+        if first.startswith("{"):
+            with contextlib.suppress(json.JSONDecodeError, RecursionError):
+                json.loads(first, parse_int=str)
+                return "lines" if next(lines, "") else "one_line"
+    return "document"
+
+
+def _are_json_lines(files: list[InputFile]) -> bool:
+    """Return whether files named .json are the shards of a table, as Spark and Ray write them."""
+    are_compressed = all(_is_compressed(file.name) for file in files)
+    names: dict[str, str] = {}
+    for file in files[:_MAX_EXAMINED_FILES]:
+        # An unavailable document fails only its own row.
+        with _reporting_damage(file) if are_compressed else contextlib.suppress(*_DAMAGE):
+            names[_json_shape(file)] = file.name
+    if "lines" not in names and not (are_compressed and "one_line" in names):
+        return False
+    if "lines" in names and are_compressed:
+        return True
+    are_lines = "document" not in names
+    _log.warning(
+        "Reading JSON files such as %r with one row per %s. To choose, name shards .jsonl, or pass "
+        "documents as rows of the form {'file': File(path)}.",
+        names.get("lines") or names["one_line"],
+        "line" if are_lines else "file",
+    )
+    return are_lines
 
 
 def _open_files(url: str) -> Source:
     files, skipped = list_files(url)
-    if unknown := [file.name for file in files if _format(file.name) is None]:
+    unknown = [file.name for file in files if _format(file.name) is None]
+    ambiguous = [file for file in files if _suffix(file.name) == ".json"]
+    # Plain JSON files among other documents are documents too.
+    shards = [file for file in ambiguous if not unknown or _is_compressed(file.name)]
+    if not _are_json_lines(shards):
+        unknown += [file.name for file in ambiguous]
+    if unknown:
         # A single file such as "rows.xlsx" is meant as a table.
         is_table = url.endswith(unknown[0]) and len(files) == 1 and not has_pages(type_by_name(url))
         if len(unknown) == len(files) and not is_table:
             return _open_documents(url, files, skipped)
         raise InvalidConfig(
-            f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}. For one row per "
-            "document, pass a folder without tables, or a glob such as 'receipts/*.pdf'."
+            f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}. A .json file must "
+            "have several lines with one object each. For one row per document, pass a folder "
+            "without tables, or a glob such as 'receipts/*.pdf'."
         )
     if hidden := list(filter(_format, skipped)):
         _log.warning(_SKIPPING, hidden)
@@ -233,8 +296,7 @@ def _reporting_damage(file: InputFile) -> Iterator[None]:
         yield
     except AgentRaftError:
         raise
-    except (ValueError, EOFError, zlib.error, OSError) as error:
-        # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
+    except _DAMAGE as error:
         raise InvalidConfig(
             f"The input {file.name} is unavailable, incomplete or invalid: {error}"
         ) from error
@@ -286,12 +348,29 @@ def _has_early_date(value: object) -> bool:
     return isinstance(value, dt.date) and value.year < _FIRST_PORTABLE_YEAR
 
 
-def _lines(file: InputFile) -> Iterator[str]:
+def _decompressed(raw: IO[bytes], name: str) -> Any:
+    if not _is_compressed(name):
+        return raw
+    if name.lower().endswith(".gz"):
+        return gzip.GzipFile(fileobj=raw)
+    # Unlike the package zstandard, pyarrow reports a file that is cut off.
+    with importing_extra("Reading Zstandard files", "batch"):
+        import pyarrow as pa  # noqa: PLC0415
+    return pa.CompressedInputStream(raw, "zstd")
+
+
+@contextlib.contextmanager
+def _open_text(file: InputFile) -> Iterator[IO[str]]:
+    newline = "\n" if _format(file.name) == "jsonl" else ""
     with file.open() as raw:
-        stream: Any = gzip.GzipFile(fileobj=raw) if file.name.lower().endswith(".gz") else raw
-        newline = "\n" if _format(file.name) == "jsonl" else ""
+        stream = _decompressed(raw, file.name)
         with io.TextIOWrapper(stream, "utf-8-sig", "surrogateescape", newline) as text:
-            yield from text
+            yield text
+
+
+def _lines(file: InputFile) -> Iterator[str]:
+    with _open_text(file) as text:
+        yield from text
 
 
 def _uses_quoting(file: InputFile) -> bool:
@@ -333,6 +412,11 @@ def _file_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
         for name, _, value in folders
     }
     with _reporting_damage(file):
+        if _suffix(file.name) == ".json" and _json_shape(file) == "document":
+            raise InvalidConfig(
+                f"{file.name} must have one JSON object per line, like the other input files. "
+                "Correct it, or leave it out with a glob."
+            )
         if _format(file.name) == "parquet":
             records = _parquet_records(file)
         elif _format(file.name) == "jsonl":

@@ -274,7 +274,8 @@ class Coordinator(DecisionVerbs):
         None keeps the stored value.
 
         Args:
-            rows: An iterable of dicts or `Task` objects, a pandas or Arrow table, a Ray Dataset, or
+            rows: An iterable of dicts or `Task` objects, a pandas or Polars frame, any table with
+                ``__arrow_c_stream__`` (such as a DuckDB relation), a Ray Dataset, or
                 the path or URL of Parquet, JSONL or CSV files. A row becomes the inputs of
                 its task. None continues the rows that the batch already has.
             name: The name of the batch: up to 64 letters, digits, `_` and `-`. Without a name,

@@ -28,7 +28,7 @@ def write(path: Path, text: str = "") -> Path:
 @pytest.mark.parametrize(
     ("marker", "reader"),
     [
-        ("_delta_log/0.json", "read_delta"),
+        ("_delta_log/0.json", "DeltaTable"),
         (".hoodie/hoodie.properties", "read_hudi"),
         ("metadata/v1.metadata.json", "read_iceberg"),
         ("_spark_metadata/0", "Spark"),
@@ -137,7 +137,7 @@ def test_folder_of_a_table_is_rejected_with_any_suffix(tmp_path: Path) -> None:
     for name in ("_delta_log/0.json", "day=1/part.pq"):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
-    with pytest.raises(InvalidConfig, match="read_delta"):
+    with pytest.raises(InvalidConfig, match="DeltaTable"):
         open_source(tmp_path / "day=1")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import json
+import struct
 from concurrent.futures import ThreadPoolExecutor
 from email.message import EmailMessage
 from pathlib import Path
@@ -176,6 +177,26 @@ def test_pixels_become_square(kind: str, orientation: int, size: tuple[int, int]
     exif = Image.Exif()
     exif[0x0112] = orientation
     assert pages(picture("red", kind=kind, dpi=(200, 100), exif=exif))[0].size == size
+
+
+def palette_tiff(bits: int, whites: list[int]) -> bytes:
+    """Return a TIFF whose pages are half black and half white, with these values for white."""
+    data, colors = b"II*\0\x08\0\0\0", 2**bits
+    pixels = bytes(4 * bits) + b"\xff" * (4 * bits)
+    for number, white in enumerate(whites, 1):
+        table = struct.pack(f"<{3 * colors}H", *([0] * (colors - 1) + [white]) * 3)
+        start = len(data) + 90
+        tags = {256: 8, 257: 8, 258: bits, 262: 3, 273: start + len(table), 279: len(pixels)}
+        data += b"\7\0" + b"".join(struct.pack("<HHII", tag, 3, 1, it) for tag, it in tags.items())
+        following = start + len(table + pixels) if number < len(whites) else 0
+        data += struct.pack("<HHIII", 320, 3, 3 * colors, start, following) + table + pixels
+    return data
+
+
+@pytest.mark.parametrize("bits", [1, 2, 4, 8])
+def test_color_table_of_8_bits_is_legible(bits: int) -> None:
+    found = pages(palette_tiff(bits, [255, 65_535, 255, 255]))
+    assert [(page.getpixel((0, 0)), page.getpixel((7, 7))) for page in found] == [(0, 255)] * 4
 
 
 def test_black_and_white_stays_lossless() -> None:

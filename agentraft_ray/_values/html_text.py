@@ -1,0 +1,143 @@
+"""Converts the HTML of a mail to Markdown. The module needs the extra ``files``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from markdownify import MarkdownConverter
+from selectolax.lexbor import LexborHTMLParser
+
+_MAX_COLUMNS = 100  # A cell spans no further, so that a small mail cannot become a huge text.
+# markdownify would join the words of these elements to their neighbors.
+_BLOCKS = frozenset(
+    "address aside button center details fieldset figure footer form header legend main nav option "
+    "summary textarea title".split()
+)
+# Their marks would divide numbers and phrases, as in "**12**.50".
+_UNMARKED = ["b", "code", "em", "i", "kbd", "samp", "strong"]
+_BLOCK_STYLE = re.compile(r"display\s*:\s*(?:block|flex|grid|table)")
+_PRE_STYLE = re.compile(r"white-space\s*:\s*pre")
+_PADDING = re.compile(r"(?:[\u00ad\u034f\u200b\u200c\ufeff]+\s+){2,}")  # It fills inbox previews.
+_TABLE_ROW = re.compile(r"^\| ", re.MULTILINE)
+
+
+def text_of_html(html: str) -> str:
+    """Return the text, tables and links of an HTML document.
+
+    >>> text_of_html("<table><td>Tea<td><td><b>3</b>.50</table>")
+    '| Tea |  | 3.50 |'
+    """
+    # Lexbor closes elements as browsers do. Python's parser would nest the cells of the example.
+    normalized = LexborHTMLParser(html).html or ""
+    try:
+        return _Converter().convert(normalized).strip()
+    except RecursionError:  # Hundreds of unclosed elements. The markup is longer, but complete.
+        return html
+
+
+class _Converter(MarkdownConverter):
+    """A converter for mail, whose tables are nested and mostly serve as layout."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            strip=_UNMARKED,
+            escape_asterisks=False,
+            escape_underscores=False,
+            heading_style="atx",
+            wrap=True,  # Without a width, this only joins the lines of the source.
+            wrap_width=None,
+        )
+        self._cells: dict[int, str] = {}
+
+    def process_tag(self, node: Any, parent_tags: set[str]) -> str:
+        style = node.get("style", "").lower()
+        tags = parent_tags - {"_inline"}  # A cell may hold the paragraphs of the whole mail.
+        if _PRE_STYLE.search(style):
+            tags.add("pre")
+        text: str = super().process_tag(node, tags)  # type: ignore[misc]
+        if text.strip() and (node.name == "strike" or "line-through" in style):
+            text = re.sub(r"\S(?:.*\S)?", r"~~\g<0>~~", text)
+        if node.name in ("td", "th"):
+            self._cells[id(node)] = text.strip()
+            return ""
+        if node.name in _BLOCKS or _BLOCK_STYLE.search(style):
+            return f"\n{text}\n"
+        return f" {text} " if "inline-block" in style else text
+
+    def escape(self, text: str, parent_tags: set[str]) -> str:
+        return _PADDING.sub(" ", text).replace("\xa0", " ")
+
+    def convert_a(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        target, label = el.get("href", "").strip(), text.strip()
+        if target.removeprefix("mailto:") in ("", "#", label):
+            return text
+        if not label or "\n" in label or _TABLE_ROW.match(label):
+            return f"{text} ({target}) "
+        return text.replace(label, f"[{label}]({target})", 1)
+
+    def convert_img(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        label, source = el.get("alt", ""), "".join(el.get("src", "").split())
+        if source.lower().startswith("data:"):  # The model receives it as an image.
+            return f"![{label}]({source})"
+        return f" {label} "
+
+    def convert_input(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        kind = el.get("type", "").lower()
+        if kind in ("checkbox", "radio"):
+            return " [x] " if el.has_attr("checked") else " [ ] "
+        return "" if kind == "hidden" else f" {el.get('value', '')} "
+
+    def convert_option(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        return f"[x] {text}" if el.has_attr("selected") else text
+
+    def convert_sup(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        return f"^{text}" if re.match(r"[-−+]?\d", text) else text  # 5<sup>99</sup> is not 599.
+
+    def convert_td(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        return text
+
+    convert_th = convert_tr = convert_td
+
+    def convert_table(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        groups = el.find_all(["thead", "tbody", "tfoot"], recursive=False)
+        rows = "".join(_row_text(cells) for group in groups for cells in self._rows(group))
+        return re.sub(r"\n{3,}", "\n\n", f"\n\n{text.strip()}\n{rows}\n")  # `text` is the caption.
+
+    def _rows(self, group: Any) -> Iterator[list[str]]:
+        """Yield the cells of each row, with an empty cell wherever another one spans."""
+        rows = group.find_all("tr", recursive=False)
+        free_from: dict[int, int] = {}  # The first row in which each column is free again.
+        for number, row in enumerate(rows):
+            cells: list[str] = []
+            for cell in row.find_all(["td", "th"], recursive=False):
+                while free_from.get(len(cells), 0) > number:
+                    cells.append("")
+                width = max(1, min(_span(cell, "colspan"), _MAX_COLUMNS - len(cells)))
+                for column in range(len(cells), min(len(cells) + width, _MAX_COLUMNS)):
+                    free_from[column] = number + (_span(cell, "rowspan") or len(rows))
+                cells += [self._cells.pop(id(cell)), *[""] * (width - 1)]
+            if "line-through" in row.get("style", "").lower():
+                cells = [f"~~{text}~~" if text else "" for text in cells]
+            yield cells
+
+
+def _span(cell: Any, name: str) -> int:
+    digits = re.match(r"\s*(\d{1,5})", cell.get(name, ""))
+    return int(digits[1]) if digits else 1
+
+
+def _row_text(cells: list[str]) -> str:
+    """Return a row as one line, followed by each cell that holds a table or is the only cell."""
+    blocks = [cell for cell in cells if cell and (len(cells) == 1 or _TABLE_ROW.search(cell))]
+    below = "".join(f"\n{block}\n\n" for block in blocks)
+    if len(blocks) == sum(map(bool, cells)):
+        return below
+    shown = ("(see below)" if _TABLE_ROW.search(cell) else _one_line(cell) for cell in cells)
+    return f"| {' | '.join(shown)} |\n{below}"
+
+
+def _one_line(cell: str) -> str:
+    # With a space, the lines "1" and "200" would read as one number.
+    return "; ".join(filter(None, map(str.strip, cell.split("\n")))).replace("|", r"\|")
