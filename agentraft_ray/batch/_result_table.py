@@ -136,7 +136,12 @@ class ResultTable:
 
     def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
         """Return the types that hold every value of their column unchanged."""
-        kept = {name: kind for name, kind in types.items() if kind != arrow().null()}
+        interval = str(arrow().month_day_nano_interval())  # Parquet cannot store it.
+        kept = {
+            name: kind
+            for name, kind in types.items()
+            if kind != arrow().null() and interval not in str(kind)
+        }
         for name, values in self._columns(list(kept)):
             with contextlib.suppress(*_MISFITS):
                 if name not in kept or arrow().array(values, kept[name]).to_pylist() == values:

@@ -253,7 +253,7 @@ def _open_files(url: str) -> Source:
             "have several lines with one object each. For one row per document, pass a folder "
             "without tables, or a glob such as 'receipts/*.pdf'."
         )
-    if hidden := list(filter(_format, skipped)):
+    if hidden := [it for it in skipped if _format(it) and (shards or _suffix(it) != ".json")]:
         _log.warning(_SKIPPING, hidden)
     # Examine every TSV file before the first row runs.
     quoting = {file: _uses_quoting(file) for file in files}

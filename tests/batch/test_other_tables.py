@@ -131,6 +131,13 @@ async def test_error_in_a_stream_is_not_its_end() -> None:
         await outputs_of(pa.RecordBatchReader.from_batches(TABLE.schema, batches()))
 
 
+async def test_interval_is_exported_to_parquet(tmp_path: Path) -> None:
+    rows = pytest.importorskip("duckdb").connect().sql("select 1 id, interval 45 day due")
+    async with noting([]) as coordinator:
+        await batch_of(coordinator, rows).run(output=tmp_path / "out.parquet")
+    assert "45" in str(pq.read_table(tmp_path / "out.parquet")["due"][0])
+
+
 async def test_polars_objects_are_rejected() -> None:
     with pytest.raises(InvalidConfig, match="iter_rows"):
         await outputs_of(pytest.importorskip("polars").DataFrame({"id": [object()]}))
