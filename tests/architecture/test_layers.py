@@ -135,7 +135,7 @@ RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
 # The module of a training method is loaded on demand.
 TRAINING_METHODS = {"_encoder.py", "classifier.py", "encoders.py", "head.py", "lora.py"}
 # These modules belong to an extra, and are loaded on demand.
-FILE_FORMATS = {"decoders.py", "pages.py", "_workbook.py"}
+FILE_FORMATS = {"decoders.py", "html_text.py", "pages.py", "_workbook.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
