@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.batch._arrow_views import without_views
 from agentraft_ray.batch._column_types import cell_text
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._results import BatchRow
@@ -135,7 +136,12 @@ class ResultTable:
 
     def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
         """Return the types that hold every value of their column unchanged."""
-        kept = {name: kind for name, kind in types.items() if kind != arrow().null()}
+        interval = str(arrow().month_day_nano_interval())  # Parquet cannot store it.
+        kept = {
+            name: kind
+            for name, kind in types.items()
+            if kind != arrow().null() and interval not in str(kind)
+        }
         for name, values in self._columns(list(kept)):
             with contextlib.suppress(*_MISFITS):
                 if name not in kept or arrow().array(values, kept[name]).to_pylist() == values:
@@ -147,7 +153,8 @@ class ResultTable:
     def _declared_types(self) -> dict[str, Any]:
         pa, layout = arrow(), self._layout
         types = {name: arrow_type(kind) for name, kind in layout.kinds.items() if kind}
-        for field in pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ():
+        fields = pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ()
+        for field in map(without_views, fields):
             if pa.types.is_dictionary(field.type):  # The order of categories is not stored.
                 types[field.name] = pa.dictionary(field.type.index_type, field.type.value_type)
             elif field.type != pa.null():
