@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any, cast
 
 from agentraft_ray._providers.base import VLLM, ProviderConfig
+from agentraft_ray._providers.options import check_entry
 from agentraft_ray._providers.registry import split_model
-from agentraft_ray.agents._llm.servers import check_entry
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings
 

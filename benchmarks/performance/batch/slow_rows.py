@@ -86,7 +86,7 @@ def _measure(coordinator: Coordinator, folder: Path, request: _Request) -> Elaps
     pq.write_table(pa.table({"id": ids, "reply_s": replies_s}), source)
 
     batch = coordinator.batch(source, name="run", id_column="id", max_concurrency=_SLOTS)
-    batch.run(output=folder / "run.parquet", progress=False)
+    batch.run(output=folder / "run.parquet")
     run_s = _elapsed_s(folder / "run.parquet", request.rows)
 
     batch = coordinator.batch(name="map", id_column="id", max_concurrency=_SLOTS)
