@@ -65,14 +65,18 @@ _SORTED = Codec(sort_keys=True, omits_locations=True)
 
 
 class _Table(Protocol):
-    """An Arrow table, a pandas data frame or a Ray Dataset."""
+    """A data frame or a Ray Dataset."""
 
     @property
     def columns(self) -> Any: ...
 
 
-BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
-"""A path, URL or glob, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
+class _ArrowStream(Protocol):
+    def __arrow_c_stream__(self) -> object: ...
+
+
+BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table | _ArrowStream
+"""A path, URL or glob, an iterable of rows, a data frame, an Arrow stream, or a Ray Dataset."""
 
 
 class Narrowing(NamedTuple):
@@ -238,6 +242,7 @@ class RowReader:
             *(("selected_columns", column) for column in settings.columns or ()),
         ]
         for setting, column in wanted:
+            with_names = (Mapping, Task) if setting == "selected_columns" else (Mapping,)
             while column is not None and not any(
                 _has_column(record, column) for record in self._ahead
             ):
@@ -250,7 +255,7 @@ class RowReader:
                 names = {
                     str(name): None
                     for record in self._ahead
-                    if not more and isinstance(record, Mapping | Task)
+                    if not more and isinstance(record, with_names)
                     for name in _cells_of(record)
                 }
                 if names:
