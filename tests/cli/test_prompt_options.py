@@ -62,7 +62,18 @@ def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
     engine = json.dumps({"command": COMMAND, "scaling": {"max_replicas": 2}})
     job = (*PROMPT[:4], *(f"--model=vllm:{folder}" for folder in folders), "--engine", engine)
     try:
-        agentraft("batch", "run", *job, "in.csv", "-o", "out.parquet", "--name", "own", code=0)
+        agentraft(
+            "batch",
+            "run",
+            *job,
+            "in.csv",
+            "-o",
+            "out.parquet",
+            "--overwrite",
+            "--name",
+            "own",
+            code=0,
+        )
         agentraft("batch", "retry", "own", "--stale", code=0)
     finally:
         local_engines().close()
@@ -148,6 +159,6 @@ def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: M
     assert 'a.pdf", application/pdf' in shown
     assert "total: 5 (openai:small) or 3 (openai:big)" in shown
     agentraft("review", item, "accept", "--field", "total=12")
-    agentraft("batch", "export", "due", "out.parquet")
+    agentraft("batch", "export", "due", "out.parquet", "--overwrite")
     assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12]
     assert len(model.requests) == 2

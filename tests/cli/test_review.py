@@ -39,7 +39,16 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
 
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
-    agentraft("batch", "export", name, "out.jsonl", "--bookkeeping", "--status", "succeeded")
+    agentraft(
+        "batch",
+        "export",
+        name,
+        "out.jsonl",
+        "--overwrite",
+        "--bookkeeping",
+        "--status",
+        "succeeded",
+    )
     rows = map(json.loads, (project / "out.jsonl").read_text().splitlines())
     return [(row["output"], row["edited_by"]) for row in rows]
 
