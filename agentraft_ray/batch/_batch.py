@@ -56,11 +56,11 @@ from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._corrections import apply_unchecked
-from agentraft_ray.batch._destination import Destination
 from agentraft_ray.batch._display import batch_html, counting, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls, is_workbook
+from agentraft_ray.batch._export_target import ExportTarget
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
@@ -1173,10 +1173,10 @@ class AsyncBatch:
 
     async def _destination(
         self, table: BatchTable, url: str | os.PathLike[str], *, overwrite: bool
-    ) -> Destination:
+    ) -> ExportTarget:
         head = await _head_of(table, may_be_new=True)
         await runtime_threads.run(check_destination, url, input_urls(self._source) + head.inputs)
-        destination = Destination(table, head, url, overwrite=overwrite)
+        destination = ExportTarget(table, head, url, overwrite=overwrite)
         await destination.check()
         return destination
 
@@ -1234,7 +1234,7 @@ class AsyncBatch:
         table: BatchTable,
         url: str | os.PathLike[str],
         view: _View,
-        destination: Destination | None,
+        destination: ExportTarget | None,
         *,
         escapes: bool,
     ) -> int:

@@ -16,7 +16,7 @@ from agentraft_ray.batch._export import replaced_names, resolved, split_destinat
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head, Transaction, key_of
 from agentraft_ray.errors import InvalidConfig, StoreFull
 
-__all__ = ["Destination"]
+__all__ = ["ExportTarget"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -24,7 +24,7 @@ _READ_BYTES = 8 * 1024 * 1024
 _EMPTY = hashlib.sha256().hexdigest()
 
 
-class Destination:
+class ExportTarget:
     """The file or directory to which a batch is exported."""
 
     def __init__(
