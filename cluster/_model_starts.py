@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import secrets
 import time
@@ -24,6 +25,8 @@ from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._server import probe
 
 __all__ = ["ModelStart", "check_fit"]
+
+_log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.25
 _FIRST_USE_S = 10.0  # The actors of a tested model's first run may have to start.
@@ -67,6 +70,7 @@ class ModelStart:
         self._replicas = 1
         self._limits: dict[str, int] = {}  # The replicas that replaced servers may keep, by key.
         self._statuses: dict[str, ModelStatus] = {}
+        self._messages: set[str] = set()
         # Servers on one GPU start one at a time.
         self._timeout_s = sum(engine.startup_timeout_s for engine in engines)
 
@@ -117,6 +121,9 @@ class ModelStart:
         for status in statuses:
             if status.state == "failed":
                 raise InvalidConfig(status.message)
+            if status.message and status.message not in self._messages:  # A start takes minutes.
+                self._messages.add(status.message)
+                _log.warning("On the cluster, %s", status.message)
         return statuses
 
     def _count(self, key: str, *states: str) -> int:

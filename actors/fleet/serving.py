@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
+import logging
 import warnings
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -75,6 +76,13 @@ def import_serve() -> ModuleType:
         return importlib.import_module("ray.serve")
 
 
+def _quiet_serve() -> ModuleType:
+    """Return `ray.serve` without its INFO lines, which Ray would forward to the user's terminal."""
+    serve = import_serve()
+    logging.getLogger("ray.serve").setLevel(logging.WARNING)
+    return serve
+
+
 def application_name(registry: Registry, key: str) -> str:
     """Return the name of a server's application."""
     return f"agentraft-{registry.id}-{key}"
@@ -82,7 +90,7 @@ def application_name(registry: Registry, key: str) -> str:
 
 def handle_of(registry: Registry, key: str) -> DeploymentHandle[Any]:
     """Return a handle for the replicas of a server."""
-    handle: DeploymentHandle[Any] = import_serve().get_deployment_handle(
+    handle: DeploymentHandle[Any] = _quiet_serve().get_deployment_handle(
         _DEPLOYMENT, application_name(registry, key), _check_exists=False
     )
     return handle
@@ -115,7 +123,7 @@ def _application(details: dict[str, Any]) -> Application:
 
 def delete(registry: Registry, key: str) -> None:
     """Begin to delete an application. Its replicas finish their requests."""
-    import_serve().delete(application_name(registry, key), _blocking=False)
+    _quiet_serve().delete(application_name(registry, key), _blocking=False)
 
 
 def kill(replica: ReplicaActor) -> None:
@@ -131,7 +139,7 @@ def gpus_of(server: EngineSettings, cluster_gpus: float) -> float:
 
 def deploy(registry: Registry, server: EngineSettings, scaling: Scaling, cpus: float) -> None:
     """Create a server's application or change its scaling rule, without waiting for replicas."""
-    serve = import_serve()
+    serve = _quiet_serve()
     if not _is_running():
         serve.start(proxy_location="Disabled", logging_config=_QUIET, controller_options=_PACKING)
     autoscaling = {

@@ -86,15 +86,10 @@ def prompt_options(command: Command) -> Command:
 
 
 def _engine_options(text: str) -> dict[str, Any]:
-    from agentraft_ray.verifier._engine_settings import Scaling  # noqa: PLC0415 - slow import
-
     try:
-        options = msgspec.json.decode(text, type=dict[str, Any])
-        if "scaling" in options:
-            options["scaling"] = Scaling(**options["scaling"])
-    except (ValueError, TypeError) as error:
+        return msgspec.json.decode(text, type=dict[str, Any])
+    except msgspec.DecodeError as error:
         raise InvalidConfig(f"--engine must be a JSON object of settings: {error}") from None
-    return options
 
 
 def _urls_in_environment(models: list[str]) -> dict[str, str]:

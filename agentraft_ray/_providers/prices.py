@@ -14,7 +14,7 @@ from functools import cache
 from types import MappingProxyType
 from typing import Any
 
-from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
+from agentraft_ray._providers.base import MAY_BE_BILLED, VLLM, Completion
 from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
@@ -113,9 +113,15 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
 
 
-def warn_unpriced(model: str, *, has_tokens: bool) -> None:
+def warn_unpriced(model: str, *, has_tokens: bool, provider: str = "") -> None:
     """Warn once for each model that the cost of its calls is unknown."""
-    if has_tokens:
+    if provider == VLLM:
+        warn_once(
+            "A self-hosted model's cost in dollars is unknown. To count it as free, pass "
+            "wrap(prices={%r: Price(input=0, output=0)}), or use --price.",
+            f"{VLLM}:{model}",
+        )
+    elif has_tokens:
         warn_once(
             "The price of model %r is unknown for this endpoint and service tier, so the run's "
             "cost in dollars is unknown. Set it with wrap(prices={%r: Price(input=..., "

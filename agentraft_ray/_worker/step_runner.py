@@ -46,8 +46,9 @@ from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray._util.in_evaluation import in_evaluation, is_rejected_by_evaluation
-from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.outages import KnownOutage, outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.output_type import OutputType
@@ -695,6 +696,8 @@ class RunningStep:
                 logged,
                 extra=about,
             )
+        elif isinstance(error, KnownOutage):  # Every row of a batch would repeat the server's log.
+            warn_once("Steps are waiting, because %s", str(error))
         else:  # Omit the traceback, because an outage may repeat many times.
             logged = logged or message
             _log.warning(

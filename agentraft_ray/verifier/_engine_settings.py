@@ -54,7 +54,7 @@ _RAY_OPTIONS = (
 )
 
 
-class Scaling(msgspec.Struct, frozen=True, kw_only=True):
+class Scaling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The autoscaling settings for a model's replicas on a cluster.
 
     Attributes:

@@ -217,6 +217,12 @@ def test_server_that_cannot_start_needs_an_operator(base: Path) -> None:
         ({"model": "openai:small"}, "Each entry of engine must name"),
         ({"base_url": "http://localhost"}, "write 'openai:"),
         ({"engine": {"gpu": 1}}, "Unknown options: gpu"),
+        ({"engine": {"kv_bytes": "2GB"}}, "settings are invalid.*kv_bytes"),
+        ({"engine": {"scaling": {"replicas": 2}}}, "settings are invalid.*replicas"),
+        ({"engine": {"scaling": {"max_replicas": 0}}}, "max_replicas must be at least 1"),
+        ({"engine": {"ray_options": "L4"}}, "ray_options must be a dict"),
+        ({"engine": {"revision": "v2"}}, "revision must only be set for a Hugging Face id"),
+        ({"model": "vllm:https://huggingface.co/owner/name"}, "named by its id"),
         ({"engine": {"vllm:other": {}}}, "Each entry of engine must name"),
         ({"engine": {"vllm": {}, "gpus": 1}}, "Each entry of engine must map"),
     ],
@@ -229,3 +235,38 @@ def test_invalid_options(base: Path, options: dict[str, Any], message: str) -> N
 def test_hosted_judge_names_the_right_class() -> None:
     with pytest.raises(InvalidConfig, match=r"use VLLMVerifier\('owner/name'\)"):
         LLMVerifier(model="vllm:owner/name")
+
+
+def test_settings_may_be_plain_json_values(base: Path) -> None:
+    engine = {"kv_bytes": 2e9, "quantization": None, "scaling": {"max_replicas": 2}}
+    typed = VLLMVerifier(base, kv_bytes=2 * 10**9, scaling=Scaling(max_replicas=2))
+    assert VLLMVerifier(base, **engine).engines() == typed.engines()
+    assert run(Step("city", city(base, engine={"command": COMMAND, **engine}))).success
+
+
+def test_unknown_price_names_its_key(base: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run(Step("city", city(base)))
+    assert f"prices={{'vllm:{base}': Price(input=0, output=0)}}" in caplog.text
+    assert "list prices" not in caplog.text
+
+
+def test_rows_do_not_repeat_the_log_of_a_broken_server(
+    base: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (base / "crash").write_text("ValueError: broken weights")
+    for text in "abc":
+        assert run(Step("city", city(base)), Task("", {"text": text})).status == "waiting"
+    lines = [line for line in caplog.messages if not line.startswith("vLLM cannot serve")]
+    assert sum("broken weights" in line for line in lines) == 1
+
+
+async def test_start_of_a_judge_is_announced_once(
+    base: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (base / "loading").touch()
+    judge = VLLMVerifier(base, command=COMMAND)
+    verdicts = asyncio.gather(judge.verify(request()), judge.verify(request()))
+    await until(lambda: "is starting. Its log is" in caplog.text, "the announcement")
+    (base / "loading").unlink()
+    await verdicts
+    assert caplog.text.count("is starting") == 1

@@ -59,7 +59,7 @@ def test_edited_prompt_keeps_its_batch(
 def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
     folders = [instruct(project / name, '{"total": 7}') for name in ("small", "large")]
     (project / "prompt.txt").write_text("Repeat {net}")
-    engine = json.dumps({"command": COMMAND, "scaling": {"max_replicas": 2}})
+    engine = json.dumps({"vllm": {"command": COMMAND, "scaling": {"max_replicas": 2}}})
     job = (*PROMPT[:4], *(f"--model=vllm:{folder}" for folder in folders), "--engine", engine)
     try:
         agentraft("batch", "run", *job, "in.csv", "-o", "out.parquet", "--name", "own", code=0)

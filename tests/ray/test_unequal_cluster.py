@@ -286,6 +286,16 @@ def test_models_that_cannot_fit_together_are_rejected(
         wrap(Pipeline(steps), verifier=rejecting("apple", gpus=0.6), cluster=cluster)
 
 
+def test_start_is_announced_without_the_details_of_ray_serve(
+    cluster: Cluster, rejecting: Callable, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert wrap(ECHO, verifier=rejecting("apple"), cluster=cluster).run_sync(Task("pear")).success
+    assert caplog.text.count("apple is starting") == 1
+    logs = Path(ray._private.worker.global_worker.node.get_logs_dir_path())
+    lines = [line for log in logs.glob("worker-*.err") for line in log.read_text().splitlines()]
+    assert not [line for line in lines if line.startswith("INFO") and " serve " in line]
+
+
 def test_ray_options_choose_the_node(
     unequal: UnequalCluster, cluster: Cluster, rejecting: Callable
 ) -> None:

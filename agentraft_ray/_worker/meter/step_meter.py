@@ -246,7 +246,8 @@ class _Permit:
                 warn_estimated(self._request.model)
         cost = self._cost(usage)
         if cost.usd is None:
-            warn_unpriced(usage.model or self._request.model, has_tokens=cost.tokens > 0)
+            model = usage.model or self._request.model
+            warn_unpriced(model, has_tokens=cost.tokens > 0, provider=self._request.provider)
         self._meter.note_direct(cost, usage)
         self._limited.tokens += cost.tokens
         self._context.copy().run(self._meter.ctx.add_cost, cost, is_extra=True)

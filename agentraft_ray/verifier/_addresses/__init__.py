@@ -42,6 +42,10 @@ def resolve(address: str | os.PathLike[str], revision: str = "") -> ModelVersion
         revision: For a Hugging Face id, a branch, tag or commit.
     """
     text = os.fspath(address)
+    if text.startswith(("hf://", "https://huggingface.co/")):
+        raise InvalidConfig(
+            "A Hugging Face model must be named by its id, got a URL. Write owner/name."
+        )
     if url := remote_url(text):
         return StoredVersion(url)
     if is_hub_id(text):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope, has_fleet
@@ -22,7 +23,6 @@ from agentraft_ray.verifier._engine_settings import (
     EngineOptions,
     EngineSettings,
     Input,
-    Scaling,
     Scores,
     encode_ray_options,
 )
@@ -258,24 +258,35 @@ def _option_values(options: EngineOptions) -> dict[str, Any]:
             f"Unknown options: {', '.join(sorted(unknown))}. Valid options are "
             f"{', '.join(EngineOptions.__annotations__)}."
         )
-    values: dict[str, Any] = dict(options)
+    values: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     for name in {"command", "server_args"} & values.keys():
         if isinstance(values[name], str):
             raise InvalidConfig(
                 f"{name} must be a list of arguments, got the string {values[name]!r}."
             )
         values[name] = tuple(map(str, values[name]))
-    if not isinstance(values.get("scaling", Scaling()), Scaling):
-        raise InvalidConfig(f"scaling must be a Scaling, got {values['scaling']!r:.100}.")
+    if not isinstance(values.get("ray_options", {}), Mapping):
+        raise InvalidConfig(f"ray_options must be a dict, got {values['ray_options']!r:.100}.")
     ray_options = dict(values.get("ray_options") or {})
     if "num_gpus" in ray_options and "gpus" not in values:
         values["gpus"] = ray_options.pop("num_gpus")
     values["ray_options"] = encode_ray_options(ray_options)
-    return values
+    try:
+        # Without strict mode, a number such as kv_bytes=2e9 becomes an integer.
+        typed = msgspec.convert({"model": "", **values}, EngineSettings, strict=False)
+    except msgspec.ValidationError as error:
+        raise InvalidConfig(f"The model's settings are invalid: {error}.") from None
+    return {name: getattr(typed, name) for name in values}
 
 
 def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSettings:
-    values = {"max_prompt_tokens": files.max_prompt_tokens, **_option_values(options)}
+    given = _option_values(options)
+    if given.get("revision") and files.version and not files.version.revision:
+        raise InvalidConfig(
+            f"revision must only be set for a Hugging Face id, got it for {files.version}. Omit "
+            "it, and use the address of that version."
+        )
+    values = {"max_prompt_tokens": files.max_prompt_tokens, **given}
     if base := files.base:
         values["revision"] = base.revision
         is_small = sum(base.sizes[name] for name in base.weights) <= _SMALL_ENCODER_BYTES
@@ -285,7 +296,7 @@ def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSet
         # With these defaults, a generator and all judges of its base model have the same server.
         values.setdefault("max_lora_rank", _DEFAULT_MAX_LORA_RANK)
         context = context_tokens(base.json("config.json"))
-        if "max_prompt_tokens" not in options and context > files.max_prompt_tokens:
+        if "max_prompt_tokens" not in given and context > files.max_prompt_tokens:
             values["context_tokens"] = context
     if adapter := files.adapter:
         values = {

@@ -37,6 +37,7 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.private_files import open_private, private_folder
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import (
@@ -494,7 +495,10 @@ class LocalEngines:
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs on the server for `settings`, starting it if necessary."""
-        return await self.server(settings).score(settings, inputs)
+        server = self.server(settings)
+        if server.state.fault is None and (outage := self.outage(settings)) is not None:
+            warn_once("Verdicts are waiting, because %s", outage.message)
+        return await server.score(settings, inputs)
 
     async def chat(
         self, settings: EngineSettings, body: Mapping[str, Any]
