@@ -126,7 +126,9 @@ async def test_measurements_wait_for_voters_with_their_own_options(
     base: Path, tmp_path: Path, action: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_chat, "_READY_WAIT_S", 0.001)
-    step, limits = vote_of(base, large := instruct(tmp_path / "large")), Limits(outage_retry_s=0)
+    monkeypatch.chdir(tmp_path)  # The models' names seed the injected faults, so keep them fixed.
+    large = instruct(Path("large"))
+    step, limits = vote_of(Path(base.name), large), Limits(outage_retry_s=0)
     if action == "evaluate":
         report = await evaluate(step, [TASK], limits=limits, max_trials=2)
         assert "vote (1)" in str(report)
