@@ -151,9 +151,12 @@ class Fleet:
         def change(table: FleetTable) -> None:
             if models := {one for one in table.required if name in (one.model, one.adapter)}:
                 table.required -= models
-            else:
-                table.rollout(name)
-                del table.rollouts[name]
+            elif table.rollouts.pop(name, None) is None:
+                kept = {one.adapter or one.model for one in table.kept if one in table.required}
+                known = ", ".join(sorted({*table.rollouts, *kept})) or "the fleet has none"
+                raise InvalidConfig(
+                    f"name must be a deployed verifier or a kept model ({known}), got {name!r}."
+                )
 
         self._publish(change)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import secrets
@@ -21,7 +22,7 @@ from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings
 from agentraft_ray.verifier.vllm._server import probe
 
 __all__ = ["ModelStart", "check_fit"]
@@ -38,16 +39,47 @@ def check_fit(engines: Collection[EngineSettings]) -> None:
     by_replicas = sorted(engines, key=lambda engine: engine.scaling.min_replicas or 1)
     servers = {engine.key: engine for engine in by_replicas if engine.gpus}.values()
     shares = [server.gpus for server in servers for _ in range(server.scaling.min_replicas or 1)]
-    # No two shares of more than a half fit on one GPU.
-    needed = max(round(sum(shares), 4), sum(math.ceil(share) for share in shares if share > 0.5))
     total, per_node = _gpu_limits()
+    needed = round(sum(shares), 4)
+    if needed <= total:
+        needed = max(needed, _whole_gpus(shares))
     if needed > total or max(shares, default=0) > per_node:
         models = ", ".join(f"{server.model} (gpus={server.gpus:g})" for server in servers)
         raise InvalidConfig(
             f"The models {models} must fit the cluster together, but they need {needed:g} GPUs. "
             f"The cluster has {total:g}, and at most {per_node:g} on one node. Give each model a "
             "smaller share with gpus=, lower min_replicas, or add GPUs."
+            f"{_sharing_advice(servers)}"
         )
+
+
+def _whole_gpus(shares: Sequence[float]) -> int:
+    """Return a lower bound on the GPUs for some replicas, given that no share spans two GPUs."""
+    large = [share for share in shares if share > 0.5]  # No two of these fit on one GPU.
+    small = [share for share in shares if share <= 0.5]
+    further = 0
+    for size in set(small):
+        count = sum(share >= size for share in small)
+        beside_large = sum(int(round((1 - share) / size, 4)) for share in large if share < 1)
+        per_gpu = int(round(1 / size, 4))
+        further = max(further, math.ceil((count - beside_large) / per_gpu))
+    return sum(map(math.ceil, large)) + further
+
+
+def _sharing_advice(engines: Collection[EngineSettings]) -> str:
+    """Return a sentence with the settings that give one model two servers, or ""."""
+    for first, second in itertools.combinations((engine.server for engine in engines), 2):
+        names = [
+            name
+            for name in EngineOptions.__annotations__
+            if getattr(first, name) != getattr(second, name)
+        ]
+        if names and first.model == second.model:
+            return (
+                f" To share the server of {first.model}, give its users the same "
+                f"{', '.join(names)}."
+            )
+    return ""
 
 
 def _gpu_limits() -> tuple[float, float]:

@@ -8,6 +8,7 @@ learns its state again from the table, Ray Serve and the reports of the other pr
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 import time
@@ -339,8 +340,10 @@ class FleetManager:
     def _describe_wait(self, model: _Model) -> str:
         server = model.server
         need = f"a GPU (gpus={server.gpus:g})" if server.gpus else "a node"
-        if server.ray_options != "{}":
-            need += f" with {server.ray_options}"
+        placement = json.loads(server.ray_options)
+        placement.pop("runtime_env", None)  # Its variables may hold credentials.
+        if placement:
+            need += f" with {json.dumps(placement)}"
         holders = ", ".join(
             f"{other.server.model} holds {other.held_gpus:g}"
             for other in self._models.values()

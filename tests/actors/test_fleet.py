@@ -10,6 +10,7 @@ from agentraft_ray import TieredVerifier, Verifier
 from agentraft_ray.actors.fleet import batching
 from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.demand import Demand
+from agentraft_ray.cluster import _model_starts
 from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -125,3 +126,24 @@ async def test_fleet_verifier_faults_without_a_cluster() -> None:
 def test_fleet_verifier_cannot_be_deployed(verifier: Verifier) -> None:
     with pytest.raises(InvalidConfig, match="FleetVerifier"):
         version_of(verifier)
+
+
+@pytest.mark.parametrize(
+    ("fitting", "extra"),
+    [([0.75, 0.75], 0.5), ([0.4] * 4, 0.4), ([0.9, 0.8, 0.1, 0.2], 0.1), ([1, 0.5, 0.5], 0.25)],
+)
+def test_share_cannot_span_two_gpus(
+    monkeypatch: pytest.MonkeyPatch, fitting: list[float], extra: float
+) -> None:
+    monkeypatch.setattr(_model_starts, "_gpu_limits", lambda: (2, 2))
+    engines = [EngineSettings(model=str(at), gpus=share) for at, share in enumerate(fitting)]
+    _model_starts.check_fit(engines)
+    with pytest.raises(InvalidConfig, match="must fit the cluster together"):
+        _model_starts.check_fit([*engines, EngineSettings(model="extra", gpus=extra)])
+
+
+def test_setting_that_prevents_a_shared_server_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_model_starts, "_gpu_limits", lambda: (1, 1))
+    generator = EngineSettings(model="m", max_prompt_tokens=1_024, is_generator=True)
+    with pytest.raises(InvalidConfig, match=r"of m, give its users the same max_prompt_tokens\."):
+        _model_starts.check_fit([generator, EngineSettings(model="m", adapter="judge")])

@@ -31,7 +31,7 @@ from agentraft_ray._cli.cluster import status as status_command
 from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier import Scaling, VLLMVerifier
+from agentraft_ray.verifier import RulesVerifier, Scaling, VLLMVerifier
 from agentraft_ray.verifier._addresses import publish
 from tests.agents.test_self_hosted import instruct, prompts
 from tests.fake_vllm import events, servers
@@ -294,6 +294,22 @@ def test_start_is_announced_without_the_details_of_ray_serve(
     logs = Path(ray._private.worker.global_worker.node.get_logs_dir_path())
     lines = [line for log in logs.glob("worker-*.err") for line in log.read_text().splitlines()]
     assert not [line for line in lines if line.startswith("INFO") and " serve " in line]
+
+
+def test_waiting_model_hides_its_variables(cluster: Cluster, rejecting: Callable) -> None:
+    cluster.fleet.deploy("holder", rejecting("apple"))
+    options = {"num_cpus": 0, "runtime_env": {"env_vars": {"MODEL_LOGIN": "sesame"}}}
+    with pytest.raises(InvalidConfig, match=r"waiting for a GPU.*num_cpus") as raised:
+        cluster.fleet.deploy("late", rejecting("pear", ray_options=options, startup_timeout_s=0.1))
+    cluster.fleet.remove("holder")
+    assert "sesame" not in str(raised.value)
+
+
+def test_removal_of_an_unknown_name_lists_the_known_ones(cluster: Cluster) -> None:
+    cluster.fleet.deploy("rules", RulesVerifier())
+    with pytest.raises(InvalidConfig, match=r"a kept model \(.*rules.*\), got 'vllm:rules'"):
+        cluster.fleet.remove("vllm:rules")
+    cluster.fleet.remove("rules")
 
 
 def test_ray_options_choose_the_node(
