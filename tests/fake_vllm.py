@@ -6,7 +6,8 @@ directory control it: with
 it delays its responses. Like vLLM, it has a child process.
 
 A chat request gets the text of the file ``reply``, and is added to the file ``requests``. With
-``no-lora``, the model does not support adapters. Replies of one token are never held.
+``no-lora``, the model does not support adapters. Replies of one token are never held. A request
+with more than 100,000 characters exceeds the context.
 
 A model that is downloaded names another directory for these purposes, as "control" in config.json.
 """
@@ -74,6 +75,9 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, {})
         elif body["model"] not in NAMES:
             self.respond(404, {"error": {"message": "The model does not exist."}})
+        elif len(str(body.get("messages"))) > 100_000:
+            message = "This model's maximum context length is 2048 tokens."
+            self.respond(400, {"error": {"message": message}})
         elif self.path == "/v1/chat/completions":
             if body.get("max_tokens") == 1 or self.is_released():
                 self.respond(200, chat(body))

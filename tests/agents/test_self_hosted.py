@@ -223,6 +223,13 @@ def test_server_that_cannot_start_needs_an_operator(base: Path) -> None:
         ({"engine": {"scaling": {"replicas": 2}}}, "settings are invalid.*replicas"),
         ({"engine": {"scaling": {"max_replicas": 0}}}, "max_replicas must be at least 1"),
         ({"engine": {"ray_options": "L4"}}, "ray_options must be a dict"),
+        ({"engine": {"server_args": {"--seed": 1}}}, "must be a list of arguments"),
+        ({"engine": {"server_args": ["--trust-remote-code"]}}, "own code never runs"),
+        ({"engine": {"server_args": ["--load_format=pt"]}}, "Pickled weights"),
+        ({"engine": {"server_args": ["--hf-token", "secret"]}}, "Set HF_TOKEN"),
+        ({"engine": {"server_args": ["--max-model-len=99"]}}, "Set max_prompt_tokens"),
+        ({"engine": {"server_args": ["--revision", "v2"]}}, "Set revision"),
+        ({"engine": {"server_args": ["-tp", 2]}}, "Set gpus"),
         ({"engine": {"revision": "v2"}}, "revision must only be set for a Hugging Face id"),
         ({"model": "vllm:https://huggingface.co/owner/name"}, "named by its id"),
         ({"engine": {"vllm:other": {}}}, "Each entry of engine must name"),
@@ -272,3 +279,30 @@ async def test_start_of_a_judge_is_announced_once(
     (base / "loading").unlink()
     await verdicts
     assert caplog.text.count("is starting") == 1
+
+
+def test_long_prompt_names_the_setting(base: Path) -> None:
+    result = run(Step("city", city(base), max_errors=0), Task("", {"text": "Oslo " * 21_000}))
+    assert "max_prompt_tokens=2048" in str(result.error)
+
+
+def test_generator_may_be_named_lm_head_model(base: Path) -> None:
+    model(base, architectures=["GPT2LMHeadModel"])
+    assert run(Step("city", city(base), verifier=VLLMVerifier(base, command=COMMAND))).success
+
+
+@pytest.mark.parametrize("first", ["first", "second"], ids=["another", "itself"])
+def test_adapter_of_an_adapter_is_rejected(base: Path, tmp_path: Path, first: str) -> None:
+    adapter(tmp_path / "first", base)
+    with pytest.raises(InvalidConfig, match="must be a whole model, got an adapter"):
+        city(adapter(tmp_path / "second", tmp_path / first))
+
+
+@pytest.mark.parametrize(("template", "warns"), [("{{ messages }}\n", False), ("### User", True)])
+def test_ignored_chat_template_of_an_adapter_is_reported(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, template: str, warns: bool
+) -> None:
+    tuned = adapter(tmp_path / "tuned", base)
+    (tuned / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+    city(tuned)
+    assert ("has its own chat template" in caplog.text) is warns

@@ -36,9 +36,11 @@ def resolve_on_hub(repository: str, revision: str) -> ModelVersion:
         reference = _folder(repository) / "refs" / (revision or "main")
         commit = reference.read_text().strip() if reference.is_file() else revision
         snapshot = _folder(repository) / "snapshots" / commit
-        if not commit or not any(snapshot.glob("*.safetensors")):
-            raise
-    return FolderVersion(snapshot, repository, commit)
+        # After a partial download, the hub's error tells the caller whether waiting can help.
+        with contextlib.suppress(InvalidConfig):
+            if commit and (downloaded := FolderVersion(snapshot, repository, commit)).weights:
+                return downloaded
+        raise
 
 
 class _HubVersion(ModelVersion):
@@ -58,7 +60,8 @@ class _HubVersion(ModelVersion):
         return _folder(self.address) / "snapshots" / self.revision
 
     def directory(self) -> Path:
-        for name in self.model_files:
+        # The weights come last, because they mark a download as complete.
+        for name in sorted(self.model_files, key=lambda name: name in self.weights):
             if sha256_of(file := self._download(name)) != self._checksum(name):
                 raise InvalidConfig(
                     f"{file} differs from the file on the Hugging Face Hub. Delete "

@@ -51,7 +51,7 @@ class EngineChat:
         """
         engines = current_engines()
         if (fault := await self._wait_for_server(engines)) is not None:
-            raise _error_of(fault, config)
+            raise _error_of(fault, config, self.settings)
         body = merged(chat_request(config, traits, system, user), config.options)
         exchange = Exchange(_request_of(config, body))
         with await exchange.admitted():
@@ -66,7 +66,7 @@ class EngineChat:
                 raise
         exchange.finish()
         if isinstance(response, VerifierFault):
-            raise _error_of(response, config)
+            raise _error_of(response, config, self.settings)
         return read(lambda it: completion_of("openai_chat", it), response, config.endpoint)
 
     async def _wait_for_server(self, engines: Engines) -> VerifierFault | None:
@@ -108,7 +108,13 @@ def _request_of(config: ProviderConfig, body: Mapping[str, Any]) -> ModelRequest
     )
 
 
-def _error_of(fault: VerifierFault, config: ProviderConfig) -> Exception:
+def _error_of(fault: VerifierFault, config: ProviderConfig, settings: EngineSettings) -> Exception:
+    if fault.kind is FaultKind.TOO_LONG:  # vLLM presents this setting as the model's own limit.
+        return AgentRaftError(
+            f"{config.endpoint}: the prompt and max_tokens must fit max_prompt_tokens="
+            f"{settings.max_prompt_tokens}. Raise it in engine=. ({fault.message})",
+            status_code=fault.status,
+        )
     is_response = fault.status and _ENGINE_DIED not in fault.message
     if is_response or not (fault.is_outage or fault.kind is FaultKind.UNAVAILABLE):
         return AgentRaftError(f"{config.endpoint}: {fault.message}", status_code=fault.status)

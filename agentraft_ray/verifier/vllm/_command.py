@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
+import re
 import shutil
 import sys
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings
 from agentraft_ray.verifier.vllm._models import is_quantized
 
 __all__ = [
     "BASE_MODEL",
+    "check_server_args",
     "describe",
     "dtype_of",
     "fastest_cpu_dtype",
@@ -33,6 +37,25 @@ _CPU_BATCH_TOKENS = 4_096  # a running batch cannot be aborted, and is slow on a
 _ADAPTERS_PER_BATCH = 4
 # Without one of these CPU flags, bfloat16 is emulated at a tenth of the speed.
 _BFLOAT16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
+# These arguments would load files that the version does not cover, put a secret into the version,
+# or contradict a setting that the client relies on.
+_REJECTED_ARGUMENTS = {
+    "--trust-remote-code": "A model's own code never runs. Serve it yourself, and pass base_url=.",
+    "--load-format (?:pt|npcache)": "Pickled weights are never loaded. Use safetensors.",
+    "--hf-token": "Set HF_TOKEN on every node instead.",
+    "--api-key|--served-model-name": "Omit it, because only AgentRaft can reach this server.",
+    "--revision": "Set revision instead.",
+    "--max-model-len": "Set max_prompt_tokens instead.",
+    "--tensor-parallel-size|-tp": "Set gpus instead.",
+}
+
+
+def check_server_args(arguments: Sequence[str]) -> None:
+    """Raise `InvalidConfig` for an argument of ``vllm serve`` that users must not set."""
+    line = " ".join(arguments).replace("_", "-").replace("=", " ")
+    for pattern, advice in _REJECTED_ARGUMENTS.items():
+        if found := re.search(f" ({pattern}) ", f" {line} "):
+            raise InvalidConfig(f"server_args must not contain {found[1]}. {advice}")
 
 
 def serve_command(settings: EngineSettings, path: str) -> list[str]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._addresses import ModelVersion, is_hub_id, local_directory, resolve
 from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
@@ -119,7 +120,10 @@ def open_model(
         title, form = f"{name}@{revision}" if revision else name, form_of(name)
         kind = "generate" if form else kind or "classify"
         return ModelFiles(name, title, "", kind, LABELS, MAX_PROMPT_TOKENS, form=form)
-    source = resolve(name, revision)
+    return _validated(name, resolve(name, revision), kind)
+
+
+def _validated(name: str, source: ModelVersion, kind: Kind | None) -> ModelFiles:
     form = _published_form(name, source)
     kind = "generate" if form else kind
     files = _adapted(source, kind) if _ADAPTER_CONFIG in source else _plain(source, kind)
@@ -146,18 +150,35 @@ def _adapted(source: ModelVersion, kind: Kind | None) -> ModelFiles:
         raise InvalidConfig(f"{source} must contain {_ADAPTER_WEIGHTS}. Copy the adapter again.")
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
     try:
-        files = open_model(base, kind, config.get("revision") or "")
+        base_source = _resolve_base(base, config.get("revision") or "")
+        files = _validated(base, base_source, kind)
     except InvalidConfig as error:
         raise InvalidConfig(
             f"The adapter needs the base_model_name_or_path in {source}/{_ADAPTER_CONFIG}: {error}"
         ) from None
-    assert files.base is not None
-    if flaw := _adapter_flaw(source, config, files.base):
+    if flaw := _adapter_flaw(source, config, base_source):
         raise InvalidConfig(
             f"vLLM cannot apply the adapter {source}, because {flaw}. Train a plain LoRA adapter "
             "on the whole model, or merge this one with merge_and_unload() in float32."
         )
+    if files.kind == "generate" and _chat_template(source) not in ("", _chat_template(base_source)):
+        warn_once(
+            "The adapter %s has its own chat template, but vLLM uses the template of %s. If they "
+            "format prompts differently, merge the adapter, and save it with its tokenizer.",
+            source.address,
+            base,
+        )
     return replace(files, name=source.name, adapter=Adapter(source, rank))
+
+
+def _resolve_base(address: str, revision: str) -> ModelVersion:
+    source = resolve(address, revision)
+    if _ADAPTER_CONFIG in source:  # vLLM would apply only one of the two adapters.
+        raise InvalidConfig(
+            f"{address} must be a whole model, got an adapter. Merge it with merge_and_unload(), "
+            "and save the result in a new folder."
+        )
+    return source
 
 
 def _adapter_flaw(source: ModelVersion, config: dict[str, Any], base: ModelVersion) -> str:
@@ -246,22 +267,21 @@ def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
     architecture = str((config.get("architectures") or ["none"])[0])
     if architecture.endswith("ForTokenClassification") and kind in (None, "classify"):
         kind = "head"
-    kind = kind or (
-        "classify" if architecture.endswith(("Classification", "Model")) else "generate"
-    )
+    generates = "LMHead" in architecture or not architecture.endswith(("Classification", "Model"))
+    kind = kind or ("generate" if generates else "classify")
     if kind == "classify" and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(
             f"{source} must be a sequence classifier, got {architecture}. Use mode='generate', "
             "or train a classification head."
         )
-    if kind == "generate" and architecture.endswith(("Classification", "Model")):
+    if kind == "generate" and not generates:
         raise InvalidConfig(
             f"{source} must be a model that generates text, got {architecture}. "
             "Use mode='classify' for a verifier, or choose an instruct model."
         )
     if _tokenizer_file(source) == "tokenizer.json":
         source.json("tokenizer.json")
-    if kind == "generate" and not _has_chat_template(source):
+    if kind == "generate" and not _chat_template(source):
         raise InvalidConfig(
             f"{source} has no chat template. Generating text requires an instruct model."
         )
@@ -347,11 +367,14 @@ def _error_labels(model: ModelVersion, named: tuple[str, ...]) -> tuple[str, ...
     return found
 
 
-def _has_chat_template(source: ModelVersion) -> bool:
-    if "chat_template.jinja" in source or "chat_template.json" in source:
-        return True
-    name = "tokenizer_config.json"
-    return name in source and bool(source.json(name).get("chat_template"))
+def _chat_template(source: ModelVersion) -> str:
+    """Return the chat template among a model's files, or ""."""
+    if "chat_template.jinja" in source:
+        return source.read("chat_template.jinja").decode(errors="replace").strip()
+    for name in ("chat_template.json", "tokenizer_config.json"):
+        if name in source and (template := source.json(name).get("chat_template")):
+            return str(template).strip()
+    return ""
 
 
 def _shapes(source: ModelVersion, weights: str) -> dict[str, list[int]]:

@@ -28,6 +28,7 @@ from agentraft_ray.verifier._engine_settings import (
 )
 from agentraft_ray.verifier._prompt import PASS
 from agentraft_ray.verifier.vllm._client import ServerClient
+from agentraft_ray.verifier.vllm._command import check_server_args
 from agentraft_ray.verifier.vllm._models import (
     Kind,
     ModelFiles,
@@ -260,11 +261,10 @@ def _option_values(options: EngineOptions) -> dict[str, Any]:
         )
     values: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     for name in {"command", "server_args"} & values.keys():
-        if isinstance(values[name], str):
-            raise InvalidConfig(
-                f"{name} must be a list of arguments, got the string {values[name]!r}."
-            )
+        if isinstance(values[name], str | Mapping):
+            raise InvalidConfig(f"{name} must be a list of arguments, got {values[name]!r}.")
         values[name] = tuple(map(str, values[name]))
+    check_server_args(values.get("server_args", ()))
     if not isinstance(values.get("ray_options", {}), Mapping):
         raise InvalidConfig(f"ray_options must be a dict, got {values['ray_options']!r:.100}.")
     ray_options = dict(values.get("ray_options") or {})

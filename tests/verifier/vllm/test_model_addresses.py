@@ -18,6 +18,7 @@ from unittest import mock
 import pytest
 
 from agentraft_ray._util import object_stores
+from agentraft_ray._util.outages import outage_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._addresses import publish, resolve
@@ -272,3 +273,20 @@ def test_adapter_in_a_bucket_finds_its_base_on_the_hub(
     (settings,) = VLLMVerifier(s3).engines()
     assert resolve(servable_path(settings)).digest == resolve(tmp_path / "base").digest
     assert resolve(adapter_path(settings)).digest == resolve(tmp_path / "adapter").digest
+
+
+def test_interrupted_download_does_not_hide_that_the_hub_is_down(
+    commits: dict[str, Path], tmp_path: Path
+) -> None:
+    folder = commits["1" * 40] = model(tmp_path / "sharded")
+    (folder / "second.safetensors").write_bytes(OTHER_WEIGHTS)
+    index = {"weight_map": {"a": "model.safetensors", "b": "second.safetensors"}}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    verifier = VLLMVerifier("owner/name")
+    (served(verifier) / "second.safetensors").unlink()
+    with (
+        mock.patch("huggingface_hub.model_info", side_effect=ConnectionRefusedError),
+        pytest.raises(InvalidConfig, match="cannot be read from the Hugging Face Hub") as raised,
+    ):
+        served(verifier)
+    assert not outage_of(raised.value).needs_operator
