@@ -164,6 +164,7 @@ def _arguments(spec: BatchSpec, name: str) -> list[str]:
     }
     arguments = [spec.pipeline, spec.input]
     arguments += [f"--{option}={value}" for option, value in present(**options).items()]
+    arguments += [f"--column={column}" for column in spec.columns or ()]
     arguments += [f"--budget={limit}={value}" for limit, value in budget.items()]
     arguments += [f"--allow={risk}" for risk in spec.allow or ()]
     arguments = [literal(argument) for argument in arguments]

@@ -365,7 +365,7 @@ class BatchSpec(Model):
     rules = (
         *(
             _immutable(field, "Create a new batch.")
-            for field in ("cluster", "pipeline", "input", "idColumn", "goal")
+            for field in ("cluster", "pipeline", "input", "idColumn", "columns", "goal")
         ),
         Rule(
             "has(self.schedule) == has(oldSelf.schedule)",
@@ -412,6 +412,12 @@ class BatchSpec(Model):
         min_length=1,
         max_length=256,
         description="The column that identifies a row. By default, the whole row does.",
+    )
+    columns: list[Annotated[str, Field(min_length=1, max_length=256)]] | None = Field(
+        default=None,
+        min_length=1,
+        max_length=256,
+        description="The input columns to read, besides the id and the goal. By default, all.",
     )
     goal: str | None = Field(
         default=None,

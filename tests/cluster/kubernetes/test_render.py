@@ -237,7 +237,7 @@ def test_suspending_a_batch_suspends_its_job(spec: dict[str, str]) -> None:
 
 def test_batch_command_accepts_the_rendered_arguments() -> None:
     spec = {"verifier": "triage:judge", "idColumn": "id", "goal": "-x", "maxFailureRate": 0}
-    spec |= {"allow": ["mixed_versions"], "overwrite": True}
+    spec |= {"allow": ["mixed_versions"], "overwrite": True, "columns": ["text", "-a, b"]}
     command = command_of(batch(**spec, output="/data/out.csv", budget={"usd": 2, "tokens": 9}))
     arguments = ["--name=test", *command[command.index("--") + 1 :]]
     assert {
@@ -249,6 +249,7 @@ def test_batch_command_accepts_the_rendered_arguments() -> None:
         "max_failure_rate": 0,
         "allow": ("mixed_versions",),
         "overwrite": True,
+        "columns": ("text", "-a, b"),
         "output": "/data/out.csv",
         "total": ("usd=2.0", "tokens=9"),
     }.items() <= batch_run.make_context("run", arguments).params.items()

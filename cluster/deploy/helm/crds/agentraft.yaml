@@ -680,6 +680,15 @@ spec:
                 minLength: 1
                 type: string
                 description: The column that identifies a row. By default, the whole row does.
+              columns:
+                items:
+                  maxLength: 256
+                  minLength: 1
+                  type: string
+                maxItems: 256
+                minItems: 1
+                type: array
+                description: The input columns to read, besides the id and the goal. By default, all.
               goal:
                 maxLength: 4096
                 minLength: 1
@@ -760,6 +769,9 @@ spec:
             - rule: has(self.idColumn) == has(oldSelf.idColumn) && (!has(self.idColumn) || self.idColumn
                 == oldSelf.idColumn)
               message: idColumn cannot be changed. Create a new batch.
+            - rule: has(self.columns) == has(oldSelf.columns) && (!has(self.columns) || self.columns ==
+                oldSelf.columns)
+              message: columns cannot be changed. Create a new batch.
             - rule: has(self.goal) == has(oldSelf.goal) && (!has(self.goal) || self.goal == oldSelf.goal)
               message: goal cannot be changed. Create a new batch.
             - rule: has(self.schedule) == has(oldSelf.schedule)
