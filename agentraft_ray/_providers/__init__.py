@@ -235,6 +235,8 @@ async def _send(
             "Increase its context size."
         )
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
+    if answer.is_looping:
+        return answer
     # Some gateways remove the reasoning from the reply.
     is_hidden = config.is_third_party and not answer.text and answer.verdict is None
     if config.reply == VERDICT and (

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._providers.output_limits import ends_in_loop
 from agentraft_ray._providers.responses import (
     ModelResponse,
     ModelUsage,
@@ -218,6 +219,18 @@ class Completion:
     has_thinking: bool = False
     fingerprint: str = ""
     response: ModelResponse | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def answer_text(self) -> str:
+        """The text of the reply, also if the SDK has parsed it as a tool call."""
+        return self.text if self.verdict is None else json.dumps(self.verdict)
+
+    @property
+    def is_looping(self) -> bool:
+        """True if the answer, or the reasoning before any answer, was cut off in a loop."""
+        if self.stop not in (StopReason.TRUNCATED, StopReason.TOO_LONG) or self.response is None:
+            return False
+        return ends_in_loop(self.answer_text or self.response.thinking)
 
 
 def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:

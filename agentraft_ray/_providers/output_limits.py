@@ -10,6 +10,7 @@ _MAX_TOKENS = 128_000
 _MIN_TOKENS = 256
 _GROWTH = 4
 _MIN_LOOP_CHARS = 200
+_LATE_LOOP_CHARS = 2_000
 _CUT_CHARS = 16  # The cut may split a character, and a server may close the reply's brackets.
 _LIMIT_NAME = re.compile(
     r"(?i)max(?:imum)?[_ ]?(?:completion|output|new)?[_ ]?tokens|output tokens|in the completion"
@@ -27,10 +28,10 @@ def rejects_output_limit(message: str) -> bool:
 def ends_in_loop(text: str) -> bool:
     """Return whether a cut-off text ends in a loop.
 
-    A loop fills the last quarter or three quarters of the text, with white space or with at least
-    three copies of one passage.
+    A loop fills the last 2,000 characters, quarter or three quarters of the text, with white space
+    or with at least three copies of one passage.
     """
-    for start in (3 * len(text) // 4, len(text) // 4):
+    for start in (-_LATE_LOOP_CHARS, 3 * len(text) // 4, len(text) // 4):
         tail = text[start:-_CUT_CHARS]
         period = tail.find(tail[: 2 * len(tail) // 3], 1)
         is_periodic = period > 0 and tail[period:] == tail[:-period]

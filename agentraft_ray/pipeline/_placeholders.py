@@ -12,14 +12,20 @@ from agentraft_ray.pipeline._task import Task
 
 # Braces around quotes or line breaks are text, so examples in JSON need no escapes.
 _OWN = r"""\{(?P<double>\{)? *(?P<name>\w[^{}"\n]*?) *\}(?(double)\})"""
+_STRING = r"""(?:"[^"\n]*"|'[^'\n]*')"""
+# A count in a regular expression, as in the JSON Schema {"pattern": "[A-Z]{3}"}.
+_QUANTIFIER = r"(?:(?<=\])|(?<=\\[dsw]))\{(?:[1-9]\d{0,2}|\d+,\d*)\}"
 _FOREIGN = (
-    r"\{%[-+]?\s*\w[^%]*%\}",  # a statement of Jinja or Liquid
+    r"\{%[-+]?\s*\w(?:[^%]|(?<!\{)%)*?%\}",  # a statement of Jinja or Liquid
     r"\{#[^#]*#\}",  # a comment of Jinja
     r"\{\{[-~]?\s*[#/^>!&.$]?\s*\w++(?!\s*:)[^{}]*\}\}",  # Jinja, Handlebars or Go
     r"""\{[A-Za-z_][\w.]*[\[(]"[^{}\n]*\}""",  # an f-string without its prefix
+    rf"\{{\{{\s*(?:\(|{_STRING}\s*(?:if\b|[~+]))[^{{}}]*\}}\}}",  # an expression of Jinja
+    rf"\{{{_STRING}(?:\.join\(| if [^{{}}\n]* else )[^{{}}\n]*\}}",  # more forms of an f-string
+    r"\{[A-Za-z_][\w.]* (?:or|if) [^{}\n]*\}",
     r"%\(\w+\)[sdrf]",
 )
-PLACEHOLDER = re.compile(rf"(?P<escape>\\)?(?:{'|'.join((_OWN, *_FOREIGN))})")
+PLACEHOLDER = re.compile(rf"(?P<escape>\\)?(?!{_QUANTIFIER})(?:{'|'.join((_OWN, *_FOREIGN))})")
 
 
 def names_in(template: str, argument: str = "prompt") -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from typing import Any
 import jsonschema
 import pytest
 
-from agentraft_ray import Budget, RulesVerifier, RunResult, Step, Task, Vote, llm, wrap
+from agentraft_ray import Budget, LLMVerifier, RulesVerifier, RunResult, Step, Task, Vote, llm, wrap
 from agentraft_ray._providers.estimates import output_tokens_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -54,6 +54,7 @@ LOOPS = {
     "mixed blanks": "".join(" \n\t"[int(digit) % 3] for digit in COUNTING if digit.isdigit()),
     "item": '{"amount": 7}, ' * 800 + '{"amo',
     "late": COUNTING + "And so on. " * 500,
+    "very late": COUNTING + " " * 2_100,
     "paragraph": COUNTING[:3_000] * 5,
     "half a character": "\u8c22" * 2_000 + "\ufffd",
 }
@@ -82,6 +83,34 @@ async def test_lasting_loop_is_named(
     assert not result.success
     assert "repeat" in repr(result.steps) + str(result.error)
     assert len(set(limits(server))) == 1 < len(server.requests)
+
+
+@pytest.mark.parametrize("provider", ["anthropic", "bedrock", "gemini"])
+async def test_loop_in_reasoning_gets_no_higher_limit(server: ModelServer, provider: str) -> None:
+    loop = "Wait, let me check. " * 600
+    blocks = [{"reasoningContent": {"reasoningText": {"text": loop}}}]
+    parts = [{"text": loop, "thought": True}]
+    fields: Any = {
+        "anthropic": {"content": [{"type": "thinking", "thinking": loop, "signature": "s"}]},
+        "bedrock": {"output": {"message": {"role": "assistant", "content": blocks}}},
+        "gemini": {"candidates": [{"content": {"parts": parts}, "finishReason": "MAX_TOKENS"}]},
+    }[provider]
+    server.script = lambda _: Reply(text="", fields=fields, stop="max_tokens", tokens=(100, 4_096))
+    assert not (await run(server, f"{provider}:a")).success
+    assert set(limits(server)) == {4_096}
+
+
+async def test_looping_judge_gets_no_higher_limit(server: ModelServer) -> None:
+    loop = "<think>" + "Wait, let me check. " * 100
+    server.script = lambda it: Reply(
+        text=loop, stop="length", tokens=(900, output_tokens_of(it.body))
+    )
+    judge = LLMVerifier(model="openai:a", base_url=server.base_url("openai"))
+    async with wrap(
+        Step("greet", lambda ctx: "Hello"), verifier=judge, store="memory"
+    ) as coordinator:
+        assert not (await coordinator.run(Task("Greet"))).success
+    assert max(limits(server)) == limits(server)[0]
 
 
 async def test_long_list_with_a_few_equal_items_gets_a_higher_limit(server: ModelServer) -> None:

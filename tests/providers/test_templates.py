@@ -35,6 +35,14 @@ FOREIGN = [
     "{{.Name}}",
     "{{$input}}",
     "%(name)s",
+    "{{ 'Be kind.' if vip else '' }}",
+    '{{ "Dear " ~ name }}',
+    "{{ (price * 2) | round }}",
+    '{% set discount = "5%" %}',
+    '{language or "English"}',
+    '{"Be kind." if vip else ""}',
+    '{", ".join(labels)}',
+    "{', '.join(labels)}",
 ]
 
 
@@ -97,6 +105,18 @@ def test_other_template_languages_are_rejected(text: str) -> None:
         llm("{text}", system=text, model="openai:a")
     with pytest.raises(InvalidConfig, match=r"^rubric must"):
         LLMVerifier.openai(rubric=text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        r'{"type": "string", "pattern": "^[A-Z]{2}-\\d{4,6}$"}',
+        """{label: "a" or "b"} {"yes" or "no"} {{"a", "b"}} {{'a' : 1}} {"a": "b" if known}""",
+    ],
+)
+async def test_schemas_stay_literal(server: ModelServer, text: str) -> None:
+    assert (await run(Step("a", prompt(server, system=text)))).success
+    assert server.requests[0].system == text
 
 
 async def test_json_and_escaped_text_stay_literal(server: ModelServer) -> None:

@@ -35,6 +35,7 @@ def read(body: Json) -> ModelResponse:
         error=error_in(body),
         detail=(body.get("stop_details") or {}).get("explanation") or "",
         has_thinking=any(block["type"] in ("thinking", "redacted_thinking") for block in blocks),
+        thinking="".join(block.get("thinking") or "" for block in blocks),
     )
 
 

@@ -50,7 +50,13 @@ def read(body: Json) -> ModelResponse:
         if guardrail and not trace
         else "",
         has_thinking=any("reasoningContent" in block for block in blocks),
+        thinking="".join(map(_thinking, blocks)),
     )
+
+
+def _thinking(block: Json) -> str:
+    reasoning = (block.get("reasoningContent") or {}).get("reasoningText") or {}
+    return str(reasoning.get("text") or "")
 
 
 def text_of(blocks: Iterable[Json]) -> str:

@@ -48,6 +48,7 @@ def read(body: Json) -> ModelResponse:
         guardrail="blocked_input" if blocked else None,
         detail=detail,
         has_thinking=any(part.get("thought") for part in parts),
+        thinking="".join(part.get("text") or "" for part in parts if part.get("thought")),
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
@@ -190,7 +190,7 @@ class ModelResponse:
         error: The error inside the response or stream.
         detail: The provider's explanation for an incomplete response.
         has_thinking: Whether the response contains reasoning.
-        thinking: The text of that reasoning, in a response of Chat Completions.
+        thinking: The text of that reasoning. Streams and OpenAI's Responses API may omit it.
     """
 
     reason: str | None
@@ -202,7 +202,7 @@ class ModelResponse:
     error: ResponseError | None = None
     detail: str = ""
     has_thinking: bool = False
-    thinking: str = ""
+    thinking: str = field(default="", compare=False)
 
     @property
     def stop(self) -> StopReason:

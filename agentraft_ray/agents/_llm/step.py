@@ -26,7 +26,7 @@ from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import VLLM
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions, thinking_budget
-from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit, ends_in_loop
+from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
 from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
@@ -360,10 +360,10 @@ async def _reply(
         raise NonRetryableError(
             f"the request was rejected in every format: {brief(error)}"
         ) from None
-    text = _text_of(reply)
+    text = reply.answer_text
     if reply.stop is StopReason.COMPLETE:
         return text
-    if _is_looping(reply):
+    if reply.is_looping:
         raise IncompleteResponse(
             f"The reply of {config.model!r} repeated itself in a loop until it was cut off. "
             "If the repetition is correct, set a higher max_tokens.",
@@ -385,16 +385,6 @@ async def _reply(
     raise replace(reply.response, text=text).failure(config.model)
 
 
-def _text_of(reply: Completion) -> str:
-    return reply.text if reply.verdict is None else json.dumps(reply.verdict)
-
-
-def _is_looping(reply: Completion) -> bool:
-    if reply.stop not in (StopReason.TRUNCATED, StopReason.TOO_LONG) or reply.response is None:
-        return False
-    return ends_in_loop(_text_of(reply) or reply.response.thinking)
-
-
 async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) -> Completion:
     """Repeat a request with higher output limits while its reply is cut off."""
     limit, reply = OutputLimit(config.max_tokens + thinking_budget(config.options)), None
@@ -411,7 +401,7 @@ async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) 
             return reply
         if (
             reply.stop is not StopReason.TRUNCATED
-            or _is_looping(reply)
+            or reply.is_looping
             or not limit.grow(reply.tokens_in)
         ):
             return reply
