@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import weakref
-from collections.abc import Iterator, Sized
+from collections.abc import Generator, Iterator, Sized
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
@@ -27,7 +27,7 @@ class ArrowStream(NamedTuple):
 
     total: int | None
     schema: Any
-    batches: Iterator[Any]
+    batches: Generator[Any, None, None]
 
 
 def open_stream(source: Any) -> ArrowStream:
@@ -44,7 +44,7 @@ def open_stream(source: Any) -> ArrowStream:
     return ArrowStream(total, reader.schema, _batches(source, reader, total))
 
 
-def _batches(source: Any, reader: Any, total: int | None) -> Iterator[Any]:
+def _batches(source: Any, reader: Any, total: int | None) -> Generator[Any, None, None]:
     has_rows = False
     with _reporting_errors(source), reader:
         for batch in filter(len, reader):

@@ -115,11 +115,12 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
     InvalidConfig,
+    NonRetryableError,
     RunNotFound,
     StoreError,
     WaitEnded,
 )
-from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline import Pipeline, Step, Task
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -455,10 +456,25 @@ class AsyncBatch:
                     planner.note_unreadable(error)
             yield planner, reader
 
+    def _check_selected_columns(self, settings: BatchSettings) -> None:
+        """Reject a selection with which every new or edited row would fail."""
+        if settings.columns is None:
+            return
+        names = filter(None, [*settings.columns, settings.id_column, "goal"])
+        task = Task("", dict.fromkeys(filter(settings.reads, names)))
+        try:
+            self._require_runner().compiled.check_parameters(task)
+        except NonRetryableError as error:
+            raise InvalidConfig(
+                "columns must include every input that a prompt or a check names, got "
+                f"{list(settings.columns)!r:.500}. In {error}"
+            ) from None
+
     async def _reader(
         self, source: BatchInput, head: Head, *, is_hashed: bool = False
     ) -> RowReader:
         compiled, settings = self._require_runner().compiled, self._settings_over(head)
+        self._check_selected_columns(settings)
         # Correcting a goal that an earlier release has accepted would run every row again.
         is_goal_kept = head.is_legacy and settings.goal == head.settings.goal
         with self._counting("Hashing the input", None, "bytes") as advance:

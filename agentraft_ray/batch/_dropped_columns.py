@@ -32,8 +32,9 @@ def cells_of(task: TaskRecord) -> dict[str, bytes]:
 
 def differing_columns(entry: Entry, old: TaskRecord, new: TaskRecord) -> set[str]:
     """Return the columns that differ between the task of a row's run and a new task."""
-    before = {name: cell for name, cell in cells_of(old).items() if name not in entry.dropped}
-    return {name for name, _ in before.items() ^ cells_of(new).items()}
+    cells = cells_of(new)
+    still_dropped = set(entry.dropped) - cells.keys()
+    return {name for name, _ in cells_of(old).items() ^ cells.items()} - still_dropped
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,16 +46,18 @@ class DroppedColumns:
     settings: BatchSettings
     removed: Collection[str] = ()
 
-    @property
-    def are_possible(self) -> bool:
-        """True if any row may keep its result without some of its columns."""
-        return self.settings.id_column is not None and bool(self.settings.columns or self.removed)
+    def may_apply_to(self, entry: Entry) -> bool:
+        """Return True if a row may keep its result although it loses or regains columns."""
+        has_dropped = bool(self.settings.columns or self.removed or entry.dropped)
+        return self.settings.id_column is not None and has_dropped
 
     async def narrowed(self, pairs: Sequence[tuple[Entry, InputRow]]) -> dict[int, InputRow]:
-        """Return the rows that have only lost such columns, by position and with a `Narrowing`."""
-        if not self.are_possible:
-            return {}
-        changed = [(entry, row) for entry, row in pairs if entry.content != row.content]
+        """Return rows that only lose or regain such columns, with a `Narrowing`, by position."""
+        changed = [
+            (entry, row)
+            for entry, row in pairs
+            if entry.content != row.content and self.may_apply_to(entry)
+        ]
         tasks = await stored_tasks(self.logs, self.table, [entry for entry, _ in changed])
         found = {}
         for entry, row in changed:
@@ -62,9 +65,10 @@ class DroppedColumns:
             if old is None or row.task is None or old.goal != row.task.goal:
                 continue
             names = differing_columns(entry, old, row.task)
-            if names and all(
+            restored = tuple(cells_of(row.task).keys() & entry.dropped) if entry.dropped else ()
+            if (names or restored) and all(
                 name in self.removed or not self.settings.reads(name) for name in names
             ):
-                narrowing = Narrowing(entry.content, tuple(sorted(names)))
+                narrowing = Narrowing(entry.content, tuple(sorted(names)), restored)
                 found[entry.position] = replace(row, narrowing=narrowing)
         return found

@@ -80,10 +80,16 @@ BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table | _ArrowStream
 
 
 class Narrowing(NamedTuple):
-    """An earlier content of a row, which differs only by having these dropped columns."""
+    """An earlier content of a row, which differs only by dropped columns.
+
+    Attributes:
+        columns: The columns that the row has lost.
+        restored: The dropped columns that have returned with the values that the row's run has.
+    """
 
     content: bytes
     columns: tuple[str, ...]
+    restored: tuple[str, ...]
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
@@ -199,12 +205,18 @@ class RowReader:
         self._needs_goal = needs_goal
         self._settings = settings
         self._limits = limits
-        self.total, self._records, self.skipped, schema, self._tables = open_source(source)
+        opened = open_source(source, settings.reads)
+        self.total, self._records, self.skipped, schema, self._tables, release = opened
         self.digest = None if on_hashed is None else self.current_digest(on_hashed)
-        self._ahead = self._take()
-        self._check_columns()
-        if checks_goal:
-            self._check_goal()
+        try:
+            self._ahead = self._take()
+            self._check_columns()
+            if checks_goal:
+                self._check_goal()
+        except InvalidConfig:
+            if release is not None:
+                release()
+            raise
         self.layout = layout_of(source, schema, [*map(self._selected, self._ahead)], settings.reads)
         self.columns: set[object] = set()
         self._labels = labels_of(source)

@@ -155,7 +155,7 @@ class Planner:
         dropped = DroppedColumns(
             self._logs, self._table, self._request.settings, self._removed_columns
         )
-        if not (self._has_input and dropped.are_possible):
+        if not (self._has_input and any(map(dropped.may_apply_to, entries))):
             return
         pairs = [(entry, row) for entry in entries if (row := self._spool.row_at(entry.position))]
         for position, narrowed in (await dropped.narrowed(pairs)).items():

@@ -59,7 +59,8 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
     entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
     if row.narrowing is not None and row.narrowing.content == entry.content:
-        entry = replace(entry, content=row.content, dropped=entry.dropped + row.narrowing.columns)
+        dropped = tuple(name for name in entry.dropped if name not in row.narrowing.restored)
+        entry = replace(entry, content=row.content, dropped=dropped + row.narrowing.columns)
     if entry.status == "pending" and not entry.has_run and entry.content != row.content:
         # A driver that holds the earlier input can then no longer start the row.
         entry = replace(entry, content=row.content)

@@ -19,7 +19,7 @@ import sys
 import urllib.parse
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal, NamedTuple
@@ -87,6 +87,7 @@ class Source(NamedTuple):
     """The number of records (None if unknown), the records, skipped files and Arrow schema.
 
     `tables` are the files that determine the records completely, if there are such files.
+    `release` closes a stream early. DuckDB runs no other query while its stream is open.
     """
 
     total: int | None
@@ -94,23 +95,35 @@ class Source(NamedTuple):
     skipped: tuple[str, ...] = ()
     schema: Any = None
     tables: tuple[InputFile, ...] = ()
+    release: Callable[[], None] | None = None
 
 
-def open_source(source: Any) -> Source:
-    """Open the input of a batch, or raise `InvalidConfig`."""
+_Reads = Callable[[str], bool]
+
+
+def _every_column(_name: str) -> bool:
+    return True
+
+
+def open_source(source: Any, reads: _Reads = _every_column) -> Source:
+    """Open the input of a batch, or raise `InvalidConfig`.
+
+    The records name all columns, but the values are reliable only where `reads` returns True.
+    """
     if isinstance(source, (str, os.PathLike)):
-        return _open_files(os.fspath(source))
+        return _open_files(os.fspath(source), reads)
     if is_frame(source):  # Arrow would change or reject the cells of its object columns.
         return Source(len(source), _frame_records(source))
     if _is_instance(source, "ray.data", "Dataset"):
         # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
         blocks = source.iter_batches(batch_size=None, batch_format="pyarrow")
-        return Source(None, _arrow_records(blocks))
+        return Source(None, _arrow_records(blocks, reads))
     if _is_instance(source, "polars", "DataFrame") or _is_instance(source, "polars", "LazyFrame"):
         source = _polars_stream(source)
     if hasattr(source, "__arrow_c_stream__"):
         stream = open_stream(source)
-        return Source(stream.total, _arrow_records(stream.batches), schema=stream.schema)
+        records = _arrow_records(stream.batches, reads)
+        return Source(stream.total, records, schema=stream.schema, release=stream.batches.close)
     # Iterating over such a table would yield its columns instead of its rows.
     is_other_table = hasattr(source, "__dataframe__")
     if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
@@ -165,10 +178,25 @@ def _frame_records(frame: Any) -> Iterator[Any]:
         yield from (part.reset_index(named) if named else part).to_dict("records")
 
 
-def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
-    for batch in batches:
-        if len(set(names := batch.schema.names)) < len(names):
-            raise InvalidConfig(f"The columns of a table must be unique, got {names!r:.500}.")
+def _check_unique(names: Sequence[str], reads: _Reads, table: str) -> None:
+    selected = list(filter(reads, names))
+    if len(set(selected)) < len(selected):
+        raise InvalidConfig(f"The columns of {table} must be unique, got {names!r:.500}.")
+
+
+def _with_unread_as_null(batch: Any, reads: _Reads) -> Any:
+    names = batch.schema.names
+    if all(map(reads, names)):
+        return batch
+    nulls = sys.modules["pyarrow"].nulls(len(batch))
+    columns = {name: batch[name] if reads(name) else nulls for name in names}
+    return type(batch).from_pydict(columns)
+
+
+def _arrow_records(batches: Iterable[Any], reads: _Reads) -> Iterator[Any]:
+    for whole in batches:
+        _check_unique(whole.schema.names, reads, "a table")
+        batch = _with_unread_as_null(whole, reads)
         for start in range(0, len(batch), CHUNK_ROWS):
             part = batch.slice(start, CHUNK_ROWS)
             try:
@@ -235,7 +263,7 @@ def _are_json_lines(files: list[InputFile]) -> bool:
     return are_lines
 
 
-def _open_files(url: str) -> Source:
+def _open_files(url: str, reads: _Reads) -> Source:
     files, skipped = list_files(url)
     unknown = [file.name for file in files if _format(file.name) is None]
     ambiguous = [file for file in files if _suffix(file.name) == ".json"]
@@ -256,11 +284,11 @@ def _open_files(url: str) -> Source:
     if hidden := [it for it in skipped if _format(it) and (shards or _suffix(it) != ".json")]:
         _log.warning(_SKIPPING, hidden)
     # Examine every TSV file before the first row runs.
-    quoting = {file: _uses_quoting(file) for file in files}
+    quoting = {file: _uses_quoting(file, reads) for file in files}
 
     def records() -> Iterator[Any]:
         for file, is_quoted in quoting.items():
-            yield from _file_records(file, is_quoted=is_quoted)
+            yield from _file_records(file, reads, is_quoted=is_quoted)
 
     total = schema = None
     if all(_format(file.name) == "parquet" for file in files):
@@ -326,7 +354,7 @@ def _parquet(stream: IO[bytes]) -> Any:
     )
 
 
-def _parquet_records(file: InputFile) -> Iterator[Any]:
+def _parquet_records(file: InputFile, reads: _Reads) -> Iterator[Any]:
     with file.open() as stream:
         table = _parquet(stream)
         metadata = table.metadata.metadata or {}
@@ -337,7 +365,7 @@ def _parquet_records(file: InputFile) -> Iterator[Any]:
             f"A date before {_FIRST_PORTABLE_YEAR} in {file.name} uses Spark's legacy calendar. "
             "Write the file with the rebase mode CORRECTED."
         )
-        for record in _arrow_records(table.iter_batches(CHUNK_ROWS, use_threads=False)):
+        for record in _arrow_records(table.iter_batches(CHUNK_ROWS, use_threads=False), reads):
             is_shifted = is_legacy and _has_early_date(record)
             yield Unreadable(reason, repr(record)) if is_shifted else record
 
@@ -373,14 +401,16 @@ def _lines(file: InputFile) -> Iterator[str]:
         yield from text
 
 
-def _uses_quoting(file: InputFile) -> bool:
+def _uses_quoting(file: InputFile, reads: _Reads) -> bool:
     """Return False for a TSV file whose quotation marks are text. Both dialects are common."""
     if _format(file.name) != "tsv":
         return True
     with _reporting_damage(file):
         if not any(line.startswith('"') or '\t"' in line for line in _lines(file)):
             return False
-        plain, quoted = (_count_rows(file, is_quoted=is_quoted) for is_quoted in (False, True))
+        plain, quoted = (
+            _count_rows(file, reads, is_quoted=is_quoted) for is_quoted in (False, True)
+        )
     # A stray pair of quotes can hide a short line, together with the rows around it.
     if plain.is_valid == quoted.is_valid or (quoted.is_valid and plain.rows > quoted.rows):
         raise InvalidConfig(
@@ -395,14 +425,16 @@ class _Count(NamedTuple):
     is_valid: bool
 
 
-def _count_rows(file: InputFile, *, is_quoted: bool) -> _Count:
+def _count_rows(file: InputFile, reads: _Reads, *, is_quoted: bool) -> _Count:
     with contextlib.suppress(InvalidConfig):
-        counts = Counter(isinstance(row, dict) for row in _csv_records(file, is_quoted=is_quoted))
+        counts = Counter(
+            isinstance(row, dict) for row in _csv_records(file, reads, is_quoted=is_quoted)
+        )
         return _Count(counts[True], not counts[False])
     return _Count(0, False)
 
 
-def _file_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
+def _file_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator[Any]:
     # Folder names of the form column=value are Hive partitions.
     folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
     partitions = {
@@ -418,11 +450,11 @@ def _file_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
                 "Correct it, or leave it out with a glob."
             )
         if _format(file.name) == "parquet":
-            records = _parquet_records(file)
+            records = _parquet_records(file, reads)
         elif _format(file.name) == "jsonl":
             records = _jsonl_records(_lines(file), file.name)
         else:
-            records = _csv_records(file, is_quoted=is_quoted)
+            records = _csv_records(file, reads, is_quoted=is_quoted)
         for record in records:
             yield partitions | record if partitions and isinstance(record, dict) else record
 
@@ -453,7 +485,7 @@ def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
                 )
 
 
-def _csv_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
+def _csv_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator[Any]:
     csv.field_size_limit(max(csv.field_size_limit(), _MAX_CSV_FIELD_CHARS))
     # Without `strict`, a stray quote silently joins the following rows into one field.
     reader = csv.reader(
@@ -468,8 +500,7 @@ def _csv_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
         raise InvalidConfig(
             f"The header of {file.name} is not valid CSV: {error}. Correct its quotes."
         ) from error
-    if len(set(header)) < len(header):
-        raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")
+    _check_unique(header, reads, file.name)
     while True:
         first = reader.line_num + 1
         try:

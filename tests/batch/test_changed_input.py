@@ -10,8 +10,9 @@ from typing import Any
 import pandas as pd
 import pyarrow as pa
 import pytest
+from pyarrow import parquet
 
-from agentraft_ray import Coordinator, NonRetryableError, Step, StepContext, Task
+from agentraft_ray import Coordinator, NonRetryableError, Step, StepContext, Task, llm
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 from tests.batch.shop import Shop, batch_of, coordinator_of
 
@@ -137,6 +138,49 @@ async def test_dropped_column_keeps_results(
     assert (await batch.to_arrow()).column_names == ["id", "text", "output", "status", "reason"]
     assert (await batch_of(coordinator, rows, columns=["id"]).plan()).unchanged == 12
     assert (await batch_of(coordinator, dump(2), columns=["text", "at"]).plan()).changed == 12
+
+
+@pytest.mark.parametrize("how", ["input", "columns", "blocks"])
+async def test_restored_column_keeps_results(
+    coordinator: Coordinator, seen: Rows, how: str
+) -> None:
+    edited = dump(2, 1) + dump(1)[1:]
+    for rows, names in ((dump(1), ["text", "at"]), (dump(1), ["text"]), (edited, ["text", "at"])):
+        if how == "input":
+            await batch_of(coordinator, pd.DataFrame(rows)[["id", *names]]).run()
+        elif how == "columns":
+            await batch_of(coordinator, rows, columns=names).run()
+        else:
+            await batch_of(coordinator, None, columns=names).process(rows)
+    assert seen[12:] == edited[:1]
+    table = await batch_of(coordinator, None).to_arrow()
+    assert table.select(["id", "text", "at"]).to_pylist() == edited
+
+
+async def test_column_of_the_prompt_must_be_selected() -> None:
+    prompt = llm("{text}", system="Today is {at}.", model="openai:a", base_url="http://127.0.0.1:9")
+    async with coordinator_of(Step("label", prompt)) as coordinator:
+        with pytest.raises(InvalidConfig, match=r"columns must include .*\{at\}"):
+            await batch_of(coordinator, dump(1), id_column=None, columns=["text"]).run()
+        batch = batch_of(coordinator, dump(1), id_column=None, columns=["text", "at"])
+        assert not (await batch.plan()).stops
+
+
+@pytest.mark.parametrize("kind", ["arrow", "in.parquet", "in.csv"])
+async def test_other_columns_may_be_unreadable(
+    coordinator: Coordinator, seen: Rows, kind: str, tmp_path: Path
+) -> None:
+    infinity = pa.array([2**63 - 1], pa.timestamp("us"))
+    table = pa.table({"id": ["1"], "text": ["Hello"], "valid_to": infinity})
+    parquet.write_table(table, tmp_path / "in.parquet")
+    (tmp_path / "in.csv").write_text("id,text,valid_to,,\n1,Hello,,,\n")
+    source = table.append_column("valid_to", infinity) if kind == "arrow" else tmp_path / kind
+    with pytest.raises(InvalidConfig, match=r"'txet', got .*'text'"):
+        await batch_of(coordinator, source, columns=["txet"]).run()
+    batch = batch_of(coordinator, source, columns=["text"])
+    await batch.run(output=tmp_path / "out.parquet")
+    assert seen == [{"id": "1", "text": "Hello"}]
+    assert (await batch.to_arrow())["status"].to_pylist() == ["succeeded"]
 
 
 async def test_removed_optional_key_is_an_edit(coordinator: Coordinator) -> None:

@@ -209,3 +209,14 @@ async def test_document_among_shards_is_rejected(tmp_path: Path) -> None:
     files = {"a.json.gz": shard("gz", 1, 2), "b.json.gz": gzip.compress(b'[{"id": 3}]')}
     with pytest.raises(InvalidConfig, match=r"b\.json\.gz must have one JSON object"):
         await outputs_of(folder(tmp_path, files))
+
+
+async def test_duckdb_is_usable_after_a_misspelled_column() -> None:
+    connection = pytest.importorskip("duckdb").connect()
+    async with noting([]) as coordinator:
+        relation = connection.sql("select range as id from range(300)")
+        # A notebook keeps the error too, and with it the reader.
+        with pytest.raises(InvalidConfig) as kept:
+            await batch_of(coordinator, relation, columns=["txet"]).run()
+        assert connection.sql("select 1").fetchall() == [(1,)]
+        assert kept.match("txet")
