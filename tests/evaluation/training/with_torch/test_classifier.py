@@ -139,6 +139,7 @@ async def test_training_rows_certify_nothing_in_another_store(model: Path, tmp_p
 
 def test_verifier_actor_runs_the_model(model: Path, tmp_path: Path) -> None:
     from agentraft_ray.cluster import Cluster
+    from tests.ray.conftest import running_ray
 
     step = Step("sort", lambda _: "billing", verifier=TrainedVerifier(model, pass_threshold=0.5))
 
@@ -146,7 +147,11 @@ def test_verifier_actor_runs_the_model(model: Path, tmp_path: Path) -> None:
         async with wrap(step, cluster=cluster) as shop:
             return [(await shop.run(Task("Sort", {"text": text(at)}))).status for at in (0, 1)]
 
-    with Cluster.launch(store="embedded", directory=tmp_path, workers=1) as cluster:
+    # Ray reads its token once per process, so every test must start it with the same token.
+    with (
+        running_ray({}),
+        Cluster.launch(store="embedded", directory=tmp_path, workers=1) as cluster,
+    ):
         assert asyncio.run(statuses(cluster)) == ["succeeded", "waiting"]
 
 
