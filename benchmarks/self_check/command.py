@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
-from typing import Literal
 
 import click
 import ray
@@ -110,19 +109,21 @@ class SelfCheck:
         self._generate(base)
 
     def _generate(self, base: str) -> None:
+        # A JSON schema allows endless white space, so a weak model could fail a healthy server.
+        choices = ["shipped", "cancelled"]
         prompt = llm(
             "What is the status? {text}",
-            output=Literal["shipped", "cancelled"],
             model=f"vllm:{base}",
             engine=_INSTRUCT,
             temperature=0.8,
-            options={"top_p": 0.9},
+            options={"top_p": 0.9, "structured_outputs": {"choice": choices}},
             max_tokens=64,
         )
         with wrap(Step("ask", prompt), verifier=RulesVerifier(), cluster=self._cluster) as runner:
             result = runner.run_sync(_task(0))
-        if result.status != "succeeded":
-            raise CheckFailed(f"Generating with top_p must succeed, got {result}.")
+        if result.output not in choices:
+            found = result.error or repr(result.output)
+            raise CheckFailed(f"Generating with top_p must return one of {choices}, got {found}")
         if len(self._running()) != 1:
             raise CheckFailed(f"The generator must share its server, got {self._fleet.status()}")
         self._note("generated with top_p", repr(result.output))
