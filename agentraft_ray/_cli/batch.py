@@ -271,7 +271,7 @@ def run(
     "--on-reject",
     type=click.Choice(["retry", "review"]),
     default="retry",
-    help="If a new check rejects a stored output: run its step again (default), or ask a human.",
+    help="If a new verifier rejects a stored output: retry its step (default), or ask a human.",
 )
 @fresh_option
 @discard_option
@@ -721,7 +721,7 @@ def rows_command(
     help="Include only this input column. May be repeated.",
 )
 @click.option("--step", "steps", multiple=True, help="Add a step's output. May be repeated.")
-@click.option("--explode", metavar="LIST", help="Write one row for each item of this list.")
+@click.option("--explode", metavar="LIST", help="Write one row for each element of this list.")
 @click.option("--bookkeeping", is_flag=True, help="Add ids, scores, findings, costs and more.")
 @click.option(
     "--escape-formulas/--no-escape-formulas",

@@ -125,7 +125,7 @@ _NOT_REPRODUCED = {
     help="The number of fault-free repetitions of each task.",
 )
 @click.option(
-    "--unprotected", is_flag=True, help="Also score each task without verifiers and guards."
+    "--unprotected", is_flag=True, help="Also run each task without verifiers and guards."
 )
 @click.option(
     "--seed",

@@ -446,7 +446,7 @@ async def import_file(client: Client, printer: Printer, file: Path, by: str) -> 
     """  # noqa: D301
     report = await import_decisions(client, file, by)
     counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
-    printer.result(report, "\nstale: ".join([counts, *report.stale]))
+    printer.result(report, "\nlate: ".join([counts, *report.late]))
     return report.decided
 
 

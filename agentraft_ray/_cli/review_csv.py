@@ -48,7 +48,7 @@ class ImportReport:
 
     decided: list[str] = field(default_factory=list)
     repeated: list[str] = field(default_factory=list)
-    stale: list[str] = field(default_factory=list)
+    late: list[str] = field(default_factory=list)
 
 
 def wait_of(item: str) -> tuple[str, str]:
@@ -195,7 +195,7 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
             else:
                 valid.append((name, decision, f"{mark}-{uuid.uuid4().hex}"))
         except (WaitEnded, RunNotFound, RunExpired):
-            report.stale.append(name)
+            report.late.append(name)
         except StoreError:
             raise
         except AgentRaftError as error:
@@ -208,7 +208,7 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
             await client.decide(decision, command_id=command_id)
             report.decided.append(name)
         except WaitEnded:
-            report.stale.append(name)
+            report.late.append(name)
     return report
 
 

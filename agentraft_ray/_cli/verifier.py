@@ -119,7 +119,7 @@ async def _certify(
     "those that the prompt names).",
 )
 @click.option("--max-rows", default=MAX_ROWS, help="The size of the sample of a batch or file.")
-@click.option("--trust-verifiers", is_flag=True, help="Also use your checks' verdicts as labels.")
+@click.option("--trust-verifiers", is_flag=True, help="Also use verifiers' verdicts as labels.")
 @click.option("--test", metavar="FILE", help="Test on this file, instead of on part of the data.")
 @click.option(
     "--method",

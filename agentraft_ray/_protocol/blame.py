@@ -1,7 +1,7 @@
 """Rules for blame: going back to the earlier step that a rejection names as its cause.
 
 `verification.reject` records the blame, and the accuser's next attempt begins with `resolve`. See
-docs/concepts/index.md for the table of cases. A step that has received an undone effect goes back
+docs/reference/run-rules.md for the cases. A step that has received an undone effect goes back
 on the same path.
 """
 

@@ -142,8 +142,9 @@ class BatchPlan:
             )
         if self.held:
             yield (
-                f"{self.held:,} rows are held, because they are gone or invalid, or have changed "
-                "after an effect or a cancellation. Check them, and retry them by id."
+                f"{self.held:,} rows are held, and do not run until you retry them by id. They "
+                "have changed after an effect or a cancellation, are invalid, or are missing from "
+                "the input. Look at them first."
             )
         if self.with_effects:
             yield (

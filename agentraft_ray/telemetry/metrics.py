@@ -161,7 +161,7 @@ ACTOR_METRICS: Final = (
         "runs_waiting",
         "coordinator",
         "waiting",
-        "held runs that are waiting for an external condition",
+        "runs in memory that are waiting for an external condition",
     ),
     _actor_metric(
         "gauge", "runs_arriving", "coordinator", "arriving", "runs that are being recovered"

@@ -78,13 +78,13 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     assert "| plain" in agentraft("review", rows[3]["id"]).out
     assert "run the batch" in agentraft("review", rows[3]["id"], "reject").err
     decisions = ("accept", "accept", "Accept", "accept")
-    assert f"3 decided, 0 repeated, 1 stale\nstale: {rows[3]['id']}" in imported(*decisions).out
+    assert f"3 decided, 0 repeated, 1 late\nlate: {rows[3]['id']}" in imported(*decisions).out
     assert results(agentraft, project, name) == [
         (TEXTS[0], None),
         (TEXTS[1] + "!", "reply: ann"),
         (TEXTS[2] + "!", "reply: ann"),
     ]
-    assert "0 decided, 3 repeated, 1 stale" in imported(*decisions).out
+    assert "0 decided, 3 repeated, 1 late" in imported(*decisions).out
     assert "reply: edited by ann" in agentraft("show", rows[2]["id"].split(":")[0]).out
 
 

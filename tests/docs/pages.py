@@ -6,11 +6,13 @@ The pages follow these conventions:
   blocks of a page form one program. A comment after `print(...)` gives the line that it prints.
 - A `text` block after a `bash` block is an excerpt of the output of those commands.
 - A `bash` block must succeed, unless it ends with the comment `# exits with code N`.
-- A block that follows `<!-- not run: REASON -->` is checked, but not executed.
+- A block that follows `<!-- not run: REASON -->` is checked, but not executed. If the reason names
+  a test file, that file executes it in an environment with the necessary packages.
 """
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -28,6 +30,7 @@ PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "PYTHONPATH": LEAN_PATH}
 
 _TIMEOUT_S = 1_800  # One command of the vLLM tutorial takes a quarter of an hour on one core.
+_PROGRAM_TIMEOUT_S = 600
 # The installed script may belong to another checkout. Like that script, -P keeps the working
 # directory off the import path.
 _COMMAND = 'agentraft() { python -P -m agentraft_ray "$@"; }\n'
@@ -66,6 +69,47 @@ def first_table(page: Path) -> list[dict[str, str]]:
 def page_id(page: Path) -> str:
     """Return the name of a page in test ids."""
     return str(page.relative_to(ROOT))
+
+
+def program_of(page: Path, test_file: str | None = None) -> str:
+    """Return the page's runnable Python blocks that are not files, as one program.
+
+    The program includes the blocks that are marked as not run, if their reason names `test_file`.
+    """
+    return "\n\n".join(
+        block.code
+        for block in blocks_of(page)
+        if block.language == "python" and not block.file_name
+        if not block.skip_reason or (test_file and Path(test_file).name in block.skip_reason)
+    )
+
+
+def expected_output(program: str) -> list[str]:
+    """Return the comments that follow the program's `print` calls, in source order."""
+    lines = program.splitlines()
+    last_lines = sorted(
+        node.end_lineno or node.lineno
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "print"
+    )
+    return [lines[number - 1].rpartition("  # ")[2] for number in last_lines]
+
+
+def output_of(program: str, directory: Path, environment: Mapping[str, str]) -> list[str]:
+    """Run a program as a script, assert that it succeeds, and return the lines that it prints."""
+    assert program
+    (directory / "example.py").write_text(program)
+    process = subprocess.run(
+        [sys.executable, "example.py"],
+        cwd=directory,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=_PROGRAM_TIMEOUT_S,
+        check=False,
+    )
+    assert process.returncode == 0, process.stderr
+    return process.stdout.splitlines()
 
 
 def follow_tutorial(

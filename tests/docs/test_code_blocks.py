@@ -12,41 +12,30 @@ import importlib
 import inspect
 import pkgutil
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, ROOT, blocks_of, follow_tutorial, page_id
+from tests.docs.pages import (
+    DOCS,
+    ENVIRONMENT,
+    PAGES,
+    ROOT,
+    blocks_of,
+    expected_output,
+    follow_tutorial,
+    output_of,
+    page_id,
+    program_of,
+)
 
 DOCTEST_MODULES = sorted(
     ".".join(file.relative_to(ROOT).with_suffix("").parts)
     for file in (ROOT / "agentraft_ray").rglob("*.py")
     if re.search(r"^ *>>> ", file.read_text(), re.MULTILINE)
 )
-
-
-def program_of(page: Path) -> str:
-    """Return the page's runnable Python blocks that are not files, as one program."""
-    return "\n\n".join(
-        block.code
-        for block in blocks_of(page)
-        if block.language == "python" and not block.skip_reason and not block.file_name
-    )
-
-
-def expected_output(program: str) -> list[str]:
-    """Return the comments that follow the program's `print` calls, in source order."""
-    lines = program.splitlines()
-    last_lines = sorted(
-        node.end_lineno or node.lineno
-        for node in ast.walk(ast.parse(program))
-        if isinstance(node, ast.Call) and ast.unparse(node.func) == "print"
-    )
-    return [lines[number - 1].rpartition("  # ")[2] for number in last_lines]
 
 
 @pytest.mark.slow
@@ -56,18 +45,8 @@ def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
         if block.file_name:
             (tmp_path / block.file_name).write_text(block.code)
     program = program_of(page)
-    (tmp_path / "example.py").write_text(program)
-    process = subprocess.run(
-        [sys.executable, "example.py"],
-        cwd=tmp_path,
-        env={**ENVIRONMENT, "PYTHONWARNINGS": "error"},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
-    assert process.returncode == 0, process.stderr
-    assert process.stdout.splitlines() == expected_output(program)
+    environment = {**ENVIRONMENT, "PYTHONWARNINGS": "error"}
+    assert output_of(program, tmp_path, environment) == expected_output(program)
 
 
 @pytest.mark.slow
