@@ -178,6 +178,9 @@ constraints: ## Update constraints.txt and the pinned requirements of the images
 crds: $(DEV) ## Generate the CustomResourceDefinitions of the Helm chart
 	@$(RUN) tests.cluster.kubernetes.crds >cluster/deploy/helm/crds/agentraft.yaml
 
+planted-seeds: $(DEV) ## Find a seed that exposes each planted bug of the simulator
+	@$(RUN) tests.simulator.planted_seeds
+
 vocabulary: $(DEV) ## Generate the language and unit tables of GroundingVerifier
 	@$(VENV)/bin/python .ci/build_vocabulary.py
 

@@ -26,11 +26,11 @@ from tests.simulator.replay import world as replay_world
 from tests.simulator.tally import Violation
 from tests.simulator.world import World
 
-__all__ = ["Outcome", "main", "repeat_command", "simulate", "simulate_many"]
+__all__ = ["BUGS_BY_KIND", "Outcome", "main", "repeat_command", "simulate", "simulate_many"]
 
 _CHUNK = 25
 _WORLDS = {"cluster": World, "replay": replay_world.World}
-_BUGS = {"cluster": BUGS, "replay": replay_mutants.BUGS}
+BUGS_BY_KIND = {"cluster": BUGS, "replay": replay_mutants.BUGS}
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ def simulate(
     kind: str = "cluster",
 ) -> Outcome:
     """Simulate one seed, optionally with a planted bug. The same seed gives the same digest."""
-    with _BUGS[kind][bug]() if bug else nullcontext():
+    with BUGS_BY_KIND[kind][bug]() if bug else nullcontext():
         world = _WORLDS[kind](seed, tell)
         try:
             world.run()
@@ -102,7 +102,7 @@ def simulate_many(
 @click.option("--only", type=click.Choice(list(_WORLDS)), help="Run only this simulation.")
 @click.option(
     "--bug",
-    type=click.Choice(sorted(name for bugs in _BUGS.values() for name in bugs)),
+    type=click.Choice(sorted(name for bugs in BUGS_BY_KIND.values() for name in bugs)),
     help="Plant this bug.",
 )
 @click.option("--jobs", default=os.cpu_count() or 1, help="The number of processes.")
@@ -123,7 +123,9 @@ def main(
     The exit code is 0 if no invariant was violated.
     """
     seeds = range(first, first + count)
-    kinds = [kind for kind in _WORLDS if (bug in _BUGS[kind] if bug else only in (None, kind))]
+    kinds = [
+        kind for kind in _WORLDS if (bug in BUGS_BY_KIND[kind] if bug else only in (None, kind))
+    ]
     ctx.exit(1 if sum(_run(kind, seeds, bug, jobs, verbose=verbose) for kind in kinds) else 0)
 
 

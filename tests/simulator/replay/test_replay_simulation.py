@@ -12,56 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.simulator.__main__ import Outcome, main, repeat_command, simulate, simulate_many
+from tests.simulator.planted_seeds import first_violation
 from tests.simulator.replay.mutants import BUGS
 from tests.simulator.replay.programs import Faults
 
 ROOT = Path(__file__).resolve().parents[3]
 SMOKE_SEEDS = (*range(200), 452, 669)
-SEEDS = range(1_000)
 
-# These seeds are tried first. A seed that is out of date only costs time;
-# `python -m tests.simulator --bug NAME` lists new ones.
-CAUGHT_BY = {
-    "abstention_passes": 25,
-    "first_exception_replays_its_cause": 12,
-    "unavailable_rule_passes": 25,
-    "guard_overtakes_an_abandoned_effect": 95,
-    "guards_run_in_parallel": 170,
-    "refusal_forgotten_in_a_retry": 25,
-    "verdict_outlives_a_wait": 575,
-    "rewind_discards_parallel_calls": 157,
-    "approved_call_is_no_effect": 64,
-    "overtaken_outcome_keeps_its_position": 57,
-    "skipped_effect_unnoticed": 87,
-    "omitted_effect_unnoticed": 66,
-    "keyed_effect_changes_its_key": 122,
-    "effect_cancelled_with_its_caller": 172,
-    "outage_discards_handled_failures": 173,
-    "ambiguous_failure_repeats_the_effect": 155,
-    "refusal_hides_an_earlier_write": 104,
-    "refused_effect_is_unknown": 128,
-    "cancellation_not_deferred": 135,
-    "inner_cause_is_replayed": 866,
-    "cancellation_not_recorded": 9,
-    "cancellation_recorded_again": 130,
-    "parallel_calls_repeated_in_place": 152,
-    "timeout_clock_keeps_running": 11,
-    "final_error_retried": 58,
-    "waiting_child_holds_its_parent": 39,
-    "effect_result_lost_with_its_attempt": 172,
-    "repeat_receives_the_receipt": 57,
-    "failed_rule_passes": 10,
-    "timeout_changes_the_hint": 58,
-    "repeated_exception_does_not_rewind": 78,
-    "manual_retry_does_not_rewind": 0,
-    "rewind_ignores_effects": 21,
-    "rollback_keeps_the_journal": 42,
-    "fresh_retry_keeps_the_journal": 0,
-    "agent_not_told_about_earlier_effects": 42,
-    "outage_restarts_the_step": 25,
-    "first_exception_rewinds": 13,
-    "rejection_does_not_rewind": 9,
-}
 
 REGRESSIONS = {
     32609854: "an equal call takes over an effect after an outage",
@@ -168,16 +125,7 @@ def test_bug_option_selects_the_matching_simulation(capsys: pytest.CaptureFixtur
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
-    seeds = sorted(SEEDS, key=lambda seed: seed != CAUGHT_BY.get(bug))
-    outcome = next(
-        (
-            outcome
-            for outcome in (simulate(seed, bug, kind="replay") for seed in seeds)
-            if outcome.invariant
-        ),
-        None,
-    )
-    assert outcome is not None
+    outcome = first_violation("replay", bug)
     assert "Violation" in outcome.trace, outcome.trace
     assert not any(name in outcome.what for name in ("AttributeError", "TypeError")), (
         f"the bug no longer fits the code: {outcome.what}"
