@@ -12,7 +12,7 @@ FORMAT = "4"
 Releases up to 0.3 wrote no mark. See decision 0129.
 """
 
-RELEASE = (0, 5)  # The first two numbers of `__version__`.
+RELEASE = (0, 6)  # The first two numbers of `__version__`.
 MARK = f"{FORMAT} {RELEASE[0]}.{RELEASE[1]}"  # A store's format, and its newest writer.
 
 

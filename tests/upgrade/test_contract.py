@@ -25,7 +25,7 @@ REMOVED = {
 }
 
 
-@pytest.mark.parametrize(("release", "removed"), [("v0_4", REMOVED), ("v0_5", {})])
+@pytest.mark.parametrize(("release", "removed"), [("v0_4", REMOVED), ("v0_5", {}), ("v0_6", {})])
 def test_stored_types_only_gain_fields_with_defaults(
     release: str, removed: dict[str, set[str]]
 ) -> None:
@@ -51,6 +51,11 @@ def test_identities_of_0_4_are_unchanged() -> None:
 @pytest.mark.usefixtures("_with_released_judge")
 def test_identities_of_0_5_are_unchanged() -> None:
     stored = RELEASED.with_name("v0_5") / "identities.json"
+    assert contract.identities() == json.loads(stored.read_text())
+
+
+def test_identities_of_0_6_are_unchanged() -> None:
+    stored = RELEASED.with_name("v0_6") / "identities.json"
     assert contract.identities() == json.loads(stored.read_text())
 
 

@@ -14,6 +14,8 @@ from tests.checkpoint.servers import binaries, running
 from tests.upgrade import dumps, models
 from tests.upgrade.v0_4 import shop
 from tests.upgrade.v0_5 import bank
+from tests.upgrade.v0_5_bound import insurer
+from tests.upgrade.v0_6 import payables
 
 RELEASED = Path(shop.__file__).parent
 BOUND = RELEASED / "bound.json"
@@ -178,3 +180,52 @@ async def test_rollbacks_children_and_refusals_continue(
         assert (await batch.fork("pay", ids=["repaired"])).succeeded == 3
     assert sorted(bank.payments) == [("blamed", 7), ("child", 30)]
     assert not provider.requests
+
+
+@pytest.mark.smoke
+@pytest.mark.server
+@pytest.mark.parametrize("release", ["v0_5_bound"])
+async def test_bounded_batch_continues_without_stale_rows(url: str, provider: ModelServer) -> None:
+    insurer.payments.clear()
+    rows = [*insurer.ROWS, {"claim": "new", "receipt": "plain"}]
+    bound = Path(insurer.__file__).with_name("bound.json")
+    async with insurer.coordinator(url, bound) as coordinator:
+        client, batch = coordinator.client, coordinator.batch(rows, name="claims").aio
+        status = await batch.run()
+        assert (status.succeeded, status.waiting, status.stale) == (4, 2, 0)
+        waiting = await batch.rows(status="waiting")
+        for row, step, value in zip(waiting, ("read", "fee"), (80, 4), strict=True):
+            [wait] = await client.waits(row.run_id)
+            await client.accept(wait.run_id, step, value, by="tom")
+        await batch.run()
+        status = await batch.retry(stale=True)
+        assert (status.succeeded, status.stale) == (6, 0)
+        asked = sorted(request.user for request in provider.requests)
+        assert asked == ["Amount of new"] * 2 + ["Fee on plain"] * 4
+
+        await batch.fork("read")
+        paid = [row.output for row in await batch.rows(status="succeeded")]
+    assert paid == [f"paid {amount}" for amount in (20, 80, 90, 13, 14, 20)]
+    assert sorted(insurer.payments) == [("child-open", 14), ("disputed-open", 90), ("new", 20)]
+
+
+@pytest.mark.smoke
+@pytest.mark.server
+@pytest.mark.parametrize("release", ["v0_6"])
+async def test_undone_and_kept_effects_continue(url: str) -> None:
+    payables.payments.clear()
+    async with payables.coordinator(url) as coordinator:
+        batch = coordinator.batch(payables.rows("Tuesday"), name="invoices").aio
+        status = await batch.run()
+        assert (status.succeeded, status.waiting) == (2, 2)
+        assert (status.stale, status.input_changed) == (0, 0)
+        undone, _, *waiting = [row.run_id for row in await batch.rows()]
+        result = await coordinator.result(undone)
+        assert [effect.status for effect in result.effects] == ["undone", "succeeded"]
+
+        for run_id in waiting:
+            await coordinator.answer(run_id, "undone", by="tom")
+        await batch.run()
+        await batch.fork("pay")  # The stored answers last, so nothing is asked or paid again.
+        assert [row.output for row in await batch.rows(status="succeeded")] == ["paid 100"] * 4
+    assert sorted(payables.payments) == [("first-question", 100), ("second-question", 100)]
