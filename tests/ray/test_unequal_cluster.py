@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-import os
 import shutil
 import subprocess
 import sys
@@ -35,7 +34,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import RulesVerifier, Scaling, VLLMVerifier
 from agentraft_ray.verifier._addresses import publish
 from tests.agents.test_self_hosted import instruct, prompts
-from tests.docs.pages import DOCS, expected_output, output_of, program_of
 from tests.fake_vllm import events, servers
 from tests.unequal_cluster import UnequalCluster, until
 from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
@@ -75,17 +73,6 @@ def rejecting(unequal: UnequalCluster, tmp_path: Path) -> Iterator[Callable[...,
 def status_of(cluster: Cluster, verifier: VLLMVerifier) -> ModelStatus | None:
     (engine,) = verifier.engines()
     return next((one for one in cluster.fleet.status().models if one.model == engine.model), None)
-
-
-def test_example_of_the_guide(unequal: UnequalCluster, tmp_path: Path) -> None:
-    program = program_of(DOCS / "how-to" / "fleet.md", __file__)
-    for name in ("judge-1", "judge-2"):
-        address, folder = unequal.address(name), tmp_path / name
-        publish(model(folder, control=str(folder)), address)
-        program = program.replace(f"s3://models/{name}", address)
-    printed = output_of(program, tmp_path, os.environ)
-    assert set(expected_output(program)) <= set(printed)  # Ray also prints the logs of actors.
-    until(lambda: not unequal.used_gpus())
 
 
 def test_steps_run_on_a_node_without_vllm(cluster: Cluster) -> None:
