@@ -199,6 +199,7 @@ SUITES = Suite(
     "Run a benchmark. Add --quick for a first look.",
     {
         "faults": _FAULTS,
+        "data": Entry("datasets.command:main", "Download and convert a public data set."),
         "chains": _CHAINS,
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,

@@ -12,6 +12,7 @@ from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer
 from benchmarks.chains.replies import Replies, cached_replies
 from benchmarks.chains.statements import Figure, Statement, load, pipeline
+from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -29,32 +30,36 @@ _POLICIES = {
 
 
 @benchmark(quick={"statements": 1}, is_timed=False)
-@click.option("--data", type=options.FOLDER, required=True, help="The folder of statements.jsonl.")
-@click.option("--statements", type=options.COUNT, default=15, help="Statements of each length.")
+@click.option(
+    "--data", type=options.FOLDER, help="The folder of statements.jsonl (default: download it)."
+)
+@click.option(
+    "--statements", type=options.COUNT, help="Use only this many statements of each length."
+)
 @click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
-@click.option("--larger-model", default=LARGE, help="The model for escalation.")
+@click.option("--larger-model", help=f"Also measure escalation to this model, such as {LARGE}.")
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
-def main(data: Path, statements: int, model: str, larger_model: str, cache: Path) -> Results:
+def main(
+    data: Path | None, statements: int | None, model: str, larger_model: str | None, cache: Path
+) -> Results:
     """Count the right, silently wrong and stopped runs of a real model, by length of the chain."""
-    groups = load(data, statements)
+    groups = load(data or default_folder("statements"), statements)
+    policies = [name for name, models in _POLICIES.items() if larger_model or "large" not in models]
     runs, calls = {}, {}
     with (
-        cached_replies(model, larger_model, [Figure], cache) as replies,
+        cached_replies(model, larger_model or model, [Figure], cache) as replies,
         asyncio.Runner() as runner,
     ):
-        for policy in _POLICIES:
+        for policy in policies:
             click.echo(f"measuring: {policy}", err=True)
             runs[policy], calls[policy] = runner.run(_measure(policy, groups, replies))
     rows = [
-        (
-            policy,
-            *("{right} / {wrong} / {stopped}".format_map(it) for it in counts.values()),
-            str(calls[policy].total()),
-        )
-        for policy, counts in runs.items()
+        (policy, length, *map(str, runs[policy][length].values()))
+        for length in groups
+        for policy in policies
     ]
-    print("Runs that were right / silently wrong / stopped:")
-    print(table(("policy", *(f"{name} lines" for name in groups), "calls"), rows))
+    print(table(("policy", "lines", "right", "silently wrong", "stopped"), rows), end="\n\n")
+    print(table(("policy", "calls"), [(name, str(calls[name].total())) for name in policies]))
     return Results({"models": [model, larger_model], "runs": runs, "calls": calls})
 
 

@@ -49,8 +49,8 @@ class Statement:
         return Task("Read the statement", {**lines, "total": self.total})
 
 
-def load(folder: Path, count: int) -> dict[str, list[Statement]]:
-    """Return the first `count` statements of each range of lengths."""
+def load(folder: Path, count: int | None) -> dict[str, list[Statement]]:
+    """Return the first `count` statements of each range of lengths, or all of them."""
     rows = msgspec.json.Decoder(Statement).decode_lines((folder / "statements.jsonl").read_bytes())
     return {
         name: [row for row in rows if len(row.lines) in lengths][:count]

@@ -26,8 +26,8 @@ import msgspec
 from agentraft_ray import Coordinator, Step, StepContext, Task, TieredVerifier, Vote, wrap
 from agentraft_ray._protocol.records import SampleRecorded
 from agentraft_ray.evaluation import Audit, PolicyOutcomes, PolicyResult
+from benchmarks.consensus.labels import count_wrong_fields
 from benchmarks.consensus.measure import SETS, key_of_set
-from benchmarks.consensus.records import Labels
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -79,13 +79,13 @@ class _Job:
         lines = gzip.decompress((folder / f"{name}.jsonl.gz").read_bytes())
         self.tasks = msgspec.json.Decoder().decode_lines(lines)[:limit]
         self._key = key_of_set(name, folder, scratch) if name in SETS else None
-        self._labels = None if name in SETS else Labels(folder)
+        self._has_records = name not in SETS
         self._calls = Counter[tuple[str, str | None]]()
 
     def _is_right(self, output: Any, number: int) -> bool:
         task = self.tasks[number]
-        if self._labels is not None:  # A merged record may differ from all samples.
-            return not self._labels.wrong(task["gold"], output)
+        if self._has_records:  # A merged record may differ from all samples.
+            return not count_wrong_fields(task["gold"], output)
         return not next(one["wrong"] for one in task["samples"] if one["output"] == output)
 
     def _wrap(self, vote: Vote) -> Coordinator:
@@ -173,7 +173,7 @@ def simulate(outcomes: PolicyOutcomes, limit: float, draws: int) -> Draws:
 
 @benchmark(quick={"tasks": 30, "draws": 20}, is_timed=False)
 @click.option("--data", type=Path, help="The folder of recorded answers.")
-@click.option("--records", type=Path, help="The folder of recorded extractions and labels.py.")
+@click.option("--records", type=Path, help="The folder of recorded extractions.")
 @click.option("--set", "names", multiple=True, default=_DEFAULT_SETS, help="A set.")
 @click.option("--tasks", type=options.COUNT, help="Use only this many tasks of each set.")
 @click.option("--draws", type=options.COUNT, default=200, help="Audits for each limit.")

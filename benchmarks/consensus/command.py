@@ -25,19 +25,21 @@ from benchmarks.consensus.measure import (
     chains,
 )
 from benchmarks.consensus.records import RECORD_SETS, replay, scaling
+from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results, check_writable
 from benchmarks.harness.terminal import table
 
 _LENGTHS = (1, 5, 10, 20)
-_FIELD_LIMITS = {"documents": (135, 0.09), "lists": (285, 0.03)}  # wrong fields, share to read
+# The shares of the fields that may be wrong, and that the reviewer may have to read.
+_FIELD_LIMITS = {"documents": (0.0615, 0.09), "lists": (0.00365, 0.03)}
 _LIST_SIZES = (1_250, 2_500, 5_000, 10_000, 20_000)
 
 
 @benchmark(quick={"tasks": 30, "runs": 5}, is_timed=False)
 @click.option("--data", type=Path, help="The folder of recorded answers.")
-@click.option("--records", type=Path, help="The folder of recorded extractions and labels.py.")
+@click.option("--records", type=Path, help="The folder of recorded extractions.")
 @click.option("--set", "names", type=click.Choice(SETS), multiple=True, default=SETS, help="A set.")
 @click.option("--tasks", type=options.COUNT, help="Use only this many tasks of each set.")
 @click.option("--runs", type=options.COUNT, default=200, help="Chains of each length.")
@@ -50,9 +52,12 @@ def main(
     runs: int,
     plot: Path,
 ) -> Results:
-    """Replay the recorded outputs of real models through votes."""
+    """Replay the recorded outputs of real models through votes.
+
+    Without --data and --records, the public set `documents` is used, and downloaded if necessary.
+    """
     if data is None and records is None:
-        raise click.UsageError("Pass --data, --records or both.")
+        records = default_folder("documents")
     check_writable(plot)
     # Rejected outputs are expected, and the tables count them.
     logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
@@ -77,7 +82,7 @@ def _records(folder: Path, tasks: int | None) -> tuple[dict[str, object], list[s
     totals = {name: asyncio.run(replay(folder, name, tasks)) for name in names}
     rows = [
         (
-            f"{name} ({one.records}; {one.fields})",
+            f"{name} ({one.records} records, {one.fields} fields)",
             f"{one.alone} ({one.alone / one.fields:.1%})",
             f"{one.wrong} ({one.wrong / one.fields:.1%})",
             f"{one.read / one.fields:.1%}",
@@ -97,10 +102,11 @@ def _records(folder: Path, tasks: int | None) -> tuple[dict[str, object], list[s
     ]
     print(table(("records", "differing", "CPU (s)", "longest stall (s)"), times), flush=True)
     return {"records": totals, "alignment": scales}, [
-        f"{name} must have at most {wrong} wrong fields, with at most {share:.0%} to read"
+        f"{name} must have at most {wrong:.2%} wrong fields, with at most {share:.0%} to read"
         for name, (wrong, share) in _FIELD_LIMITS.items()
         if tasks is None and name in totals
-        if totals[name].wrong > wrong or totals[name].read > share * totals[name].fields
+        if totals[name].wrong > wrong * totals[name].fields
+        or totals[name].read > share * totals[name].fields
     ]
 
 

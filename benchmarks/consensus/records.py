@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gzip
 import random
-import runpy
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, TieredVerifier, Vote, wrap
+from benchmarks.consensus import labels
 
 RECORD_SETS = ("documents", "lists", "rows", "pages", "papers", "topics", "technology")
 _STEP = "read"
@@ -56,32 +56,14 @@ class FieldTotals:
     usd: float = 0.0
 
 
-class Labels:
-    """The data's own definition of a right answer. Only the reviewer and the score use it."""
-
-    def __init__(self, folder: Path) -> None:
-        found = runpy.run_path(str(folder / "labels.py"))
-        self._plain, self._match = found["plain"], found["match"]
-        self._score, self._size = found["score"], found["size"]
-        self._found = found
-
-    def key(self, output: Any, _task: Task) -> object:
-        return self._found["text"](self._plain(output))
-
-    def wrong(self, gold: Any, output: Any) -> int:
-        return int(self._score(self._plain(gold), self._plain(output)))
-
-    def size(self, *values: Any) -> int:
-        return int(max(1, *(self._size(self._plain(value)) for value in values)))
-
-    def arranged(self, gold: Any, shown: Any) -> Any:
-        """Return the expected value and its own parts, for each name or index of a shown value."""
-        if isinstance(gold, dict) and isinstance(shown, dict):
-            return {name: (gold[name], self.arranged(gold[name], shown.get(name))) for name in gold}
-        if isinstance(gold, list) and isinstance(shown, list):
-            found = self._match([*map(self._plain, shown)], [*map(self._plain, gold)])
-            return {at: (gold[to], self.arranged(gold[to], shown[at])) for at, to in found.items()}
-        return {}
+def _arranged(gold: Any, shown: Any) -> Any:
+    """Return the expected value and its own parts, for each name or index of a shown value."""
+    if isinstance(gold, dict) and isinstance(shown, dict):
+        return {name: (gold[name], _arranged(gold[name], shown.get(name))) for name in gold}
+    if isinstance(gold, list) and isinstance(shown, list):
+        found = labels.match_items(shown, gold)
+        return {at: (gold[to], _arranged(gold[to], shown[at])) for at, to in found.items()}
+    return {}
 
 
 def _wrap(step: Step) -> Coordinator:
@@ -92,7 +74,7 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
     """Run a set through a vote without a key, and answer only what the vote asks."""
     lines = gzip.decompress((folder / f"{name}.jsonl.gz").read_bytes())
     tasks = msgspec.json.Decoder(_Recorded).decode_lines(lines)[:limit]
-    labels, totals = Labels(folder), FieldTotals(len(tasks))
+    totals = FieldTotals(len(tasks))
 
     async def read(ctx: StepContext) -> dict[str, Any] | list[Any] | str | None:
         sample = tasks[int(ctx.task.id)].samples[int(ctx.voter or "")]
@@ -105,33 +87,31 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
             result = await coordinator.run(Task("Extract the record", id=str(number)))
             output = result.output
             if not result.success:
-                output, size = await _review(coordinator, result.run_id, task, labels)
+                output, size = await _review(coordinator, result.run_id, task)
                 totals.reviews += 1
                 totals.read += size
             totals.fields += task.fields
-            totals.alone += labels.wrong(task.gold, task.samples[0].output)
+            totals.alone += labels.count_wrong_fields(task.gold, task.samples[0].output)
             totals.usd_alone += task.samples[0].usd
-            wrong = labels.wrong(task.gold, output)
+            wrong = labels.count_wrong_fields(task.gold, output)
             totals.wrong += wrong
             totals.missed += result.success and wrong > 0
     return totals
 
 
-async def _review(
-    coordinator: Coordinator, run_id: str, task: _Recorded, labels: Labels
-) -> tuple[Any, int]:
+async def _review(coordinator: Coordinator, run_id: str, task: _Recorded) -> tuple[Any, int]:
     """Return the output after a perfect review, and the number of fields that were read."""
     wait = await coordinator.client.wait_at(run_id, _STEP)
     item = await coordinator.client.reviews.item(run_id, wait.id)
     if not item.disputes:  # A class, or a missing reply: the reviewer reads everything.
         return task.gold, task.fields
-    expected, answers, size = labels.arranged(task.gold, item.merged), {}, 0
+    expected, answers, size = _arranged(task.gold, item.merged), {}, 0
     for dispute in item.disputes:
         value, parts = None, expected
         for part in dispute.path:
             value, parts = parts.get(part, (None, {}))
         answers[dispute.field] = value
-        size += labels.size(value, *dispute.values)
+        size += max(1, *map(labels.count_fields, [value, *dispute.values]))
     await coordinator.accept(run_id, _STEP, fields=answers)
     result = await coordinator.resume(run_id)
     if not result.success:

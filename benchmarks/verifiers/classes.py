@@ -30,6 +30,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, VerifierReport, measure_verifier, train_verifier
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import LabelledCase, RulesVerifier, TrainedVerifier
+from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -92,15 +93,15 @@ class Detection:
 
 
 @benchmark(quick={"max_rows": 400, "labels": 150}, is_timed=False)
-@click.option("--data", type=options.FOLDER, required=True, help="See benchmarks/README.md.")
+@click.option("--data", type=options.FOLDER, help="A folder of sets (default: download `banking`).")
 @click.option("--sets", multiple=True, default=["*"], metavar="GLOB", help="Use only these sets.")
 @click.option("--max-rows", type=options.COUNT, help="Use only the first rows of each set.")
 @click.option("--labels", type=options.COUNT, default=334, help="The pilot's rows with a label.")
 @click.option("--cheap-price", default=0.1, help="The assumed price of a cheap call (strong: 1).")
 @click.option("--encoder", help="The classifier's base model (default: that of training).")
-@click.option("--plots", type=options.FOLDER, help="Plot the errors found in this folder.")
+@click.option("--plots", type=Path, help="Plot the errors found in this folder.")
 def main(
-    data: Path,
+    data: Path | None,
     sets: Sequence[str],
     max_rows: int | None,
     labels: int,
@@ -110,6 +111,10 @@ def main(
 ) -> Results:
     """Compare a strong model, two voters, a cheap model with a classifier, and escalation."""
     require_extra("This benchmark", "train")
+    if plots:
+        require_extra("--plots", "report")
+        plots.mkdir(parents=True, exist_ok=True)
+    data = data or default_folder("banking")
     files = {path.name.partition(".")[0]: path for path in sorted(data.glob("*.jsonl*"))}
     names = [name for name in files if any(fnmatchcase(name, pattern) for pattern in sets)]
     if not names:

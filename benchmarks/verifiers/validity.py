@@ -22,7 +22,7 @@ from agentraft_ray.evaluation._faults.parts import leaves_of
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, LabelledCase
 from benchmarks.consensus import answers
-from benchmarks.consensus.records import Labels
+from benchmarks.consensus.labels import canonical_text
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -203,7 +203,7 @@ def _measured(data: Path, limit: int) -> Iterator[Validity]:
         yield from (_of_voter(path, key, limit) for path in data.glob(f"samples/{name}.jsonl.gz"))
     for name in _RECORD_SETS:
         for path in data.glob(f"records/{name}.jsonl.gz"):
-            yield _of_voter(path, Labels(path.parent).key, limit)
+            yield _of_voter(path, lambda output, _task: canonical_text(output), limit)
 
 
 @benchmark(quick={"max_rows": 5}, is_timed=False)

@@ -12,6 +12,7 @@ import click
 
 from agentraft_ray._util.intervals import clustered_rate
 from agentraft_ray.errors import InvalidConfig
+from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -33,7 +34,9 @@ _Cases = list[tuple[str, bool]]  # The group of each case, and whether the case 
 
 @benchmark(quick={"max_runs": 10})
 @click.option(
-    "--data", type=options.FOLDER, required=True, help="Runs in *.jsonl or *.jsonl.gz files."
+    "--data",
+    type=options.FOLDER,
+    help="Runs in *.jsonl or *.jsonl.gz files (default: download the set `airline`).",
 )
 @click.option(
     "--half",
@@ -41,12 +44,13 @@ _Cases = list[tuple[str, bool]]  # The group of each case, and whether the case 
     help="Use only one half of the groups: tune on 0, and check on 1.",
 )
 @click.option("--max-runs", type=options.COUNT, help="Use only the first runs of each file.")
-def main(data: Path, half: int | None, max_runs: int | None) -> Results:
+def main(data: Path | None, half: int | None, max_runs: int | None) -> Results:
     """Replay recorded runs of real agents through verifiers and the example airline guard.
 
     The report counts flagged runs and blocked writes. A missed target does not change the exit
     code. benchmarks/README.md describes the data.
     """
+    data = data or default_folder("airline")
     outcomes = asyncio.run(_replay_all(list(_load(data, half, max_runs))))
     print(f"{len(outcomes)} recorded runs")
     print(

@@ -44,20 +44,12 @@ def test_chain_continues_after_a_rejected_output(tmp_path: Path) -> None:
     assert asyncio.run(chains([tasks], STRONGEST, 1, 1)) == (0, 1)
 
 
-LABELS = """
-plain = lambda value: value
-size = lambda value: 1
-match = lambda left, right: {}
-score = lambda gold, output: sum(gold[name] != output[name] for name in gold)
-"""
-
-
 def test_reviewer_corrects_only_disputed_fields(tmp_path: Path) -> None:
     samples = [{"output": {"shared": 0, "disputed": number}, "usd": number} for number in (2, 3)]
     task = {"gold": {"shared": 1, "disputed": 1}, "fields": 2, "samples": samples}
     lines = "\n".join(map(json.dumps, [task, {**task, "samples": [samples[0]] * 2}]))
     (tmp_path / "pages.jsonl.gz").write_bytes(gzip.compress(lines.encode()))
-    (tmp_path / "labels.py").write_text(LABELS)
+    (tmp_path / "labels.py").write_text("raise AssertionError('a data folder is not code')")
     paths = [f"--records={tmp_path}", f"--json={tmp_path}/out.json", f"--plot={tmp_path}/out.svg"]
     assert main(["consensus", "--tasks=2", *paths]) == 0
     found = json.loads((tmp_path / "out.json").read_text())["records"]["pages"]

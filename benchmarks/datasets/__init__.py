@@ -1,0 +1,1 @@
+"""Downloads and converts the public data behind the figures of the README."""
