@@ -28,7 +28,7 @@ _UNVERIFIED, _LOOP = "two steps, unverified", "two steps, retries and blame"
 @click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
 def main(start: int, rows: int, model: str, cache: Path) -> Results:
-    """Count the right, wrong and held addresses. Needs the packages that `make run` installs."""
+    """Count the addresses that are right, wrong or in review. Needs the packages of `make run`."""
     # The example is imported late, so that --help works without its packages.
     from examples.addresses import job  # noqa: PLC0415
     from examples.addresses.data import records  # noqa: PLC0415
@@ -40,7 +40,7 @@ def main(start: int, rows: int, model: str, cache: Path) -> Results:
         reports = asyncio.run(_measure(addresses, replies))
     counts = {name: it.with_verification for name, it in reports.items() if it.with_verification}
     lines = [(name, *map(str, astuple(one)[:3])) for name, one in counts.items()]
-    print(table(("pipeline", "right", "wrong", "held"), lines))
+    print(table(("pipeline", "right", "wrong", "in review"), lines))
     print(reports[_LOOP])
     shortfalls = []
     if counts[_LOOP].right < 0.6 * len(addresses):

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Literal
@@ -91,6 +91,11 @@ class Detection:
     gate: str
     report: VerifierReport
 
+    def plot(self, path: Path) -> None:
+        """Plot the errors found against the rows reviewed."""
+        ranking = replace(self.report.verifier, name=f"classifier with {self.labels} labels")
+        replace(self.report, verifier=ranking).plot(path)
+
 
 @benchmark(quick={"max_rows": 400, "labels": 150}, is_timed=False)
 @click.option("--data", type=options.FOLDER, help="A folder of sets (default: download `banking`).")
@@ -134,7 +139,7 @@ def main(
         }
         if plots:
             for one in detections:
-                one.report.plot(plots / f"{name}-{one.labels}-labels.svg")
+                one.plot(plots / f"{name}-{one.labels}-labels.svg")
     return Results({"sets": results})
 
 
