@@ -87,7 +87,7 @@ def _within(schema: Row, value: Any) -> Any:
 
 def _types(schema: Row) -> Row:
     """Return a schema without its descriptions and examples."""
-    kept = {key: schema[key] for key in ("type", "enum", "format") if key in schema}
+    kept: Row = {key: schema[key] for key in ("type", "enum", "format") if key in schema}
     if "properties" in schema:
         kept["properties"] = {name: _types(part) for name, part in schema["properties"].items()}
     if "items" in schema:
