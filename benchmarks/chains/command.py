@@ -19,6 +19,7 @@ from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
 from examples.local_model import LARGE, SMALL
 
+_MAX_RUNS = 32  # The runs share their event loop with the proxy, whose requests can time out.
 # The model of each attempt at a line.
 _POLICIES = {
     "unverified": ["small"],
@@ -68,6 +69,7 @@ async def _measure(
 ) -> tuple[dict[str, Counter[str]], Counter[str]]:
     """Return a policy's outcomes by length, and its calls by model."""
     counts = {name: Counter(right=0, wrong=0, stopped=0) for name in groups}
+    slots = asyncio.Semaphore(_MAX_RUNS)
 
     async def run(group: str, statement: Statement) -> None:
         chain = pipeline(
@@ -76,7 +78,7 @@ async def _measure(
             server.base_url("openai"),
             is_verified=policy != "unverified",
         )
-        async with wrap(chain, store="memory", on_undecided="fail") as coordinator:
+        async with slots, wrap(chain, store="memory", on_undecided="fail") as coordinator:
             result = await coordinator.run(statement.task())
         if not result.success:
             counts[group]["stopped"] += 1
