@@ -98,8 +98,11 @@ def load_settings(settings: type[S], **arguments: Any) -> S:
         # The value of an unknown setting may be a secret under a misspelled name.
         wrong = "; ".join(
             f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}".removeprefix(": Value error, ")
-            + f" (got {_shown(detail['input'])!r})"
-            * (bool(detail["loc"]) and detail["type"] != "extra_forbidden")
+            + (
+                f" (got {_shown(detail['input'])!r})"
+                if detail["loc"] and detail["type"] != "extra_forbidden"
+                else ""
+            )
             for detail in error.errors()
         )
         table = settings.table

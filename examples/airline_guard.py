@@ -232,9 +232,11 @@ async def compensation_is_due(trace: GuardTrace, amount: int) -> bool:
     changed or cancelled.
     """
     is_member = any(user["membership"] != "regular" for user in records(trace, "membership"))
-    rates = [100] * trace.user_said("cancel") + [50] * bool(
-        trace.results(FLIGHTS) or trace.results(CANCEL)
-    )
+    rates = []
+    if trace.user_said("cancel"):
+        rates.append(100)
+    if trace.results(FLIGHTS) or trace.results(CANCEL):
+        rates.append(50)
     trips = [
         trip
         for trip in records(trace, "cabin")

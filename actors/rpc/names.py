@@ -98,7 +98,9 @@ def group_of(step: Step) -> str:
     parts = [urlencode({name: f"{amount:.12g}"}) for name, amount in amounts if amount]
     if options:
         parts.append(digest(json.dumps(options, sort_keys=True).encode())[:6].hex())
-    return "&".join(parts + ["isolated"] * bool(step.isolate))
+    if step.isolate:
+        parts.append("isolated")
+    return "&".join(parts)
 
 
 def reserves(group: str) -> bool:

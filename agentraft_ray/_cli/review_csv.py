@@ -142,7 +142,7 @@ def _cells(item: ReviewItem) -> dict[str, str]:
         "batch": item.batch or "",
         "row_id": item.row_id or "",
         "pipeline": item.pipeline,
-        "step": wait.step + " before it runs" * (wait.about == "running"),
+        "step": wait.step + (" before it runs" if wait.about == "running" else ""),
         "goal": clean(item.goal),
         "inputs": item.inputs.text,
         "earlier": "\n".join(f"{step}: {shown.text}" for step, shown in item.earlier.items()),
@@ -264,7 +264,7 @@ def _decided_rows(path: Path) -> list[tuple[int, dict[str, str]]]:
 
 
 def _escaped(text: str) -> str:
-    return "'" * bool(_NEEDS_ESCAPE.match(text)) + text
+    return f"'{text}" if _NEEDS_ESCAPE.match(text) else text
 
 
 def _unescaped(text: str, exported: str = "") -> str:

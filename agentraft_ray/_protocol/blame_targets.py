@@ -57,7 +57,9 @@ def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> Bla
 
 
 def _invalid(name: str, kind: str, names: list[str]) -> BlameTarget:
-    listed = ", ".join(names[:_MAX_LISTED_NAMES]) + ", ..." * (len(names) > _MAX_LISTED_NAMES)
+    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    if len(names) > _MAX_LISTED_NAMES:
+        listed += ", ..."
     return BlameTarget(
         problem=f"blame must name {kind}, got {name!r:.100}. Valid names: {listed or 'none'}."
     )

@@ -186,7 +186,9 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
         for name, effect in (state.started_children | state.effects).items()
         if (state.holders.get(name, step) == step or name in paths) and name not in undone
         # A failed child run has left the journal, but its error may be replayed.
-        for path in paths.get(name, [effect.path * (effect.is_child and effect.step == step)])
+        for path in paths.get(
+            name, [effect.path if effect.is_child and effect.step == step else b""]
+        )
     )
 
 

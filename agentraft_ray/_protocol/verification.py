@@ -436,14 +436,14 @@ def _candidate_checked(
 def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[bytes, str]) -> None:
     candidates = poll.candidates()
     attempt.is_held = bool(run.state.decisions.of(attempt.step))
-    reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
+    reasoning = f"{len(candidates)} candidate{'s' if len(candidates) > 1 else ''} to pick from"
     count = poll.deciding_count
     if count is not None and count.disputes:
         names = [tally.field for tally in count.fields if not tally.is_agreed][:_MAX_NAMED_FIELDS]
-        names += ["..."] * (count.disputes > len(names))
-        reasoning = (
-            f"{count.disputes} disputed field{'s' * (count.disputes > 1)}: {', '.join(names)}"
-        )
+        if count.disputes > len(names):
+            names.append("...")
+        noun = "fields" if count.disputes > 1 else "field"
+        reasoning = f"{count.disputes} disputed {noun}: {', '.join(names)}"
         # The answers arrive as an edit of this output, which must therefore be a record.
         attempt.payload = max(candidates, key=lambda item: item.first.has_fields).output
     reasoning = "; ".join([reasoning, *describe_unusable(poll.samples, _MAX_ERROR_CHARS)])

@@ -361,10 +361,8 @@ def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
     region = "region chosen by the provider"
     if found.provider == "bedrock":
         region = f"region {found.region or _configured_aws_region()}"
-        region += (
-            ", from which this model's requests may be routed to any AWS region"
-            * model.startswith("global.")
-        )
+        if model.startswith("global."):
+            region += ", from which this model's requests may be routed to any AWS region"
     return f"host {host}, {region}" if host else region
 
 

@@ -141,9 +141,11 @@ def _one_line(error: BaseException, max_chars: int) -> str:
             for exception in error.exceptions[:_MAX_GROUP_MEMBERS]
         ]
         more = len(error.exceptions) - len(parts)
-        return f"{type(error).__name__}: {_truncate(str(error.message), max_chars)}: " + ", ".join(
-            [*(f"[{part}]" for part in parts), *[f"and {more} more"] * (more > 0)]
-        )
+        listed = [f"[{part}]" for part in parts]
+        if more > 0:
+            listed.append(f"and {more} more")
+        message = _truncate(str(error.message), max_chars)
+        return f"{type(error).__name__}: {message}: {', '.join(listed)}"
     # Truncate twice. Searching a long text for secrets is slow, but a secret that is truncated
     # before the search would not be recognized.
     message = _truncate(

@@ -87,7 +87,7 @@ def written_out(text: str, code: Callable[[str, int], str]) -> str:
 def coded(char: str, times: int = 1) -> str:
     """Format a character as its code point, adding a newline if it is a line break."""
     code = f"[U+{ord(char):04X}]" if times == 1 else f"[U+{ord(char):04X} x{times}]"
-    return code + "\n" * (char in _BREAKS)
+    return code + ("\n" if char in _BREAKS else "")
 
 
 def marked(text: str) -> str:

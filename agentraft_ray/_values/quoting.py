@@ -81,7 +81,7 @@ def quoted(
     if isinstance(value, (int, float)) and len(whole) <= max_chars:
         return whole
     shown = _SECRET.sub(_masked, without_secrets(whole[: max_chars + _CONTEXT_CHARS]))
-    return f'"{_escaped(shown[:max_chars])}"' + "..." * (len(shown) > max_chars)
+    return f'"{_escaped(shown[:max_chars])}"' + ("..." if len(shown) > max_chars else "")
 
 
 def quoted_leaves(value: Any, paths: Container[str]) -> dict[str, str]:
@@ -126,7 +126,7 @@ def listing(items: Iterable[str]) -> str:
     """Join the first few distinct items, and count the others."""
     distinct = list(dict.fromkeys(items))
     more = len(distinct) - _MAX_LISTED
-    return ", ".join(distinct[:_MAX_LISTED]) + f" and {more} more" * (more > 0)
+    return ", ".join(distinct[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
 def _is_within_secret(text: str, start: int) -> bool:

@@ -887,7 +887,8 @@ def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
 
 def _sampled(_: Plan, record: SampleRecorded) -> dict[str, Any]:
     outcome = record.error or (f"key {record.key.hex()[:8]}" if record.key else "unusable")
-    outcome += " (reused)" * (record.reused_calls is not None)
+    if record.reused_calls is not None:
+        outcome += " (reused)"
     return {"detail": f"{record.name}: {outcome}", "traceback": record.traceback}
 
 
@@ -1025,7 +1026,10 @@ def _command(plan: Plan, record: CommandTaken) -> dict[str, Any]:
     author = f" by {record.by}" if record.by else ""
     note = f": {record.note}" if record.note else ""
     remark = record.draft if record.kind == "answer" else record.problem
-    note += " (in bulk)" * record.is_bulk + (f" ({remark})" if remark else "")
+    if record.is_bulk:
+        note += " (in bulk)"
+    if remark:
+        note += f" ({remark})"
     kind = DECISION_OF.get(record.kind, record.kind)
     if record.kind == "back":
         kind = f"sent back to {plan.name(record.blame)}" if record.blame >= 0 else "sent back"

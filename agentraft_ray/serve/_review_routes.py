@@ -198,7 +198,7 @@ async def decide_wait(
         note=posted.note,
         blame=posted.blame,
         effects=posted.effects,
-        undo_s=services.settings.undo_s * posted.undoable,
+        undo_s=services.settings.undo_s if posted.undoable else 0.0,
     )
     command_id = key_id(principal, idempotency_key, ascii(decision))
     return await deliver(services, principal, decision, command_id)

@@ -155,7 +155,10 @@ async def deliver(
         await services.notify(run_id)
     next_step = "" if missing else await services.next_step(run_id)
     return Done(
-        run_id=run_id, missing=missing, next_step=next_step, undo_s=decision.undo_s * is_held
+        run_id=run_id,
+        missing=missing,
+        next_step=next_step,
+        undo_s=decision.undo_s if is_held else 0.0,
     )
 
 

@@ -276,10 +276,8 @@ class BedrockGuardrailsVerifier(Verifier):
                 score.threshold for assessment in assessments for score in assessment.grounding
             )
         part = scores.index(lowest)
-        evidence = (
-            f"grounding score {lowest:.2f}"
-            + f" in part {part + 1} of {len(scores)}" * (len(scores) > 1),
-        )
+        where = f" in part {part + 1} of {len(scores)}" if len(scores) > 1 else ""
+        evidence = (f"grounding score {lowest:.2f}{where}",)
         # As in Bedrock's own check, one relevant part makes the output relevant.
         if not any(
             all(score.score >= score.threshold for score in assessment.relevance)

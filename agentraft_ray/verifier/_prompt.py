@@ -236,7 +236,7 @@ class JudgeSources:
         selection = select_evidence(groups, self._query(window), max_chars)
         return SourceText(
             render("\n".join(filter(None, map(str.strip, selection.texts)))),
-            self._left_out(selection, "the step's own prompts" * (traced != self._traced)),
+            self._left_out(selection, "the step's own prompts" if traced != self._traced else ""),
         )
 
     def _groups(self, traced: list[tuple[str, str]]) -> list[list[str]]:

@@ -138,10 +138,10 @@ def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Sele
     short = [at for at, (number, _, _) in enumerate(spans) if 0 < len(texts[number]) <= short_chars]
     for at in index.choose(query, max_chars, len(_GAP), short) if max_chars else ():
         number, start, end = spans[at]
-        parts[number] += _GAP * (start > ends[number]) + index.lines[at]
+        parts[number] += (_GAP if start > ends[number] else "") + index.lines[at]
         ends[number], kept = end, kept + end - start
     marked = [
-        part + _GAP * (0 < end < len(text))
+        part + (_GAP if 0 < end < len(text) else "")
         for part, end, text in zip(parts, ends, texts, strict=True)
     ]
     return SelectedTexts(marked, sum(map(len, texts)) - kept)

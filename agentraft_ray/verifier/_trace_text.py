@@ -74,9 +74,11 @@ def trace_text(calls: Sequence[TracedCall], max_chars: int, query: str = "") -> 
         [_summary(omitted)] if omitted else []
     )
     cut = sum(max(0, len(text) - limit) for entry in entries.values() for _, text in entry.values)
-    left_out = [f"{len(omitted)} calls"] * bool(omitted) + [f"{cut} characters of calls"] * bool(
-        cut
-    )
+    left_out = []
+    if omitted:
+        left_out.append(f"{len(omitted)} calls")
+    if cut:
+        left_out.append(f"{cut} characters of calls")
     return TraceText(visible("\n".join(lines)), " and ".join(left_out))
 
 
@@ -90,9 +92,9 @@ def _entry(number: int, call: TracedCall) -> _Entry:
     status = (
         "not run again, because it repeats an earlier effect" if call.is_repeat else call.status
     )
-    title = f"{number}. {call.kind} {_name(call)}: {status}" + " (inside another call)" * (
-        call.depth > 0
-    )
+    title = f"{number}. {call.kind} {_name(call)}: {status}"
+    if call.depth > 0:
+        title += " (inside another call)"
     values: list[tuple[str, Any]] = list(messages_of(call))
     if not values and any(call.arguments.values() if call.kind == "model" else call.arguments):
         values.append(("arguments", call.arguments))

@@ -289,8 +289,9 @@ def _pass(scenario: Scenario, first: StepDistribution, plain: StepDistribution) 
         right, wrong, sent_back, tries, asked = _symptom(scenario, source)
         reached = source.chance * between
         is_clean = not source.is_flawed and not source.is_wrong
-        clean += source.chance * between_clean * right * is_clean
-        corrupt += reached * (right + wrong) - source.chance * between_clean * right * is_clean
+        stays_clean = source.chance * between_clean * right if is_clean else 0.0
+        clean += stays_clean
+        corrupt += reached * (right + wrong) - stays_clean
         back += reached * sent_back
         generations += reached * tries
         verdicts += reached * asked
@@ -304,9 +305,9 @@ def _symptom(scenario: Scenario, source: _Source) -> tuple[float, float, float, 
     """
     p = 1.0 if source.is_flawed else scenario.fault.p_fail
     on_wrong, on_right = panel_distribution(scenario, True), panel_distribution(scenario, False)
-    blamed = (
-        scenario.blame_accuracy if source.is_flawed else scenario.false_blame
-    ) * scenario.rolls_back
+    blamed = 0.0
+    if scenario.rolls_back:
+        blamed = scenario.blame_accuracy if source.is_flawed else scenario.false_blame
     passes, misses = (1 - p) * (1 - on_right.rejects), p * (1 - on_wrong.rejects)
     rejects = 1 - passes - misses
     asked = p * on_wrong.asked + (1 - p) * on_right.asked

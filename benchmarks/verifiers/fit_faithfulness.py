@@ -101,9 +101,8 @@ def fit(outputs: Sequence[Output]) -> tuple[np.ndarray, float]:
             np.where(is_wrong, -np.log(-np.expm1(-total)), total).sum()
             + (risks - marked * log_odds) @ is_known
         )
-        slopes = np.where(is_wrong, -1 / np.expm1(total), 1)[owner] * probabilities + is_known * (
-            probabilities - marked
-        )
+        slopes = np.where(is_wrong, -1 / np.expm1(total), 1)[owner] * probabilities
+        slopes += np.where(is_known, probabilities - marked, 0)
         return loss + penalty @ weights**2 / 2, inputs.T @ slopes + penalty * weights
 
     found = minimize(

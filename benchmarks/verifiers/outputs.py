@@ -134,7 +134,8 @@ def spoil_calculation(output: str, seed: str) -> str | None:
     # More than a rounding error.
     change = max(value * generator.uniform(0.05, 0.3), 2 * 10**-decimals)
     spoiled = value - change if change < value and generator.random() < 0.5 else value + change
-    text = f"{spoiled:{',' * (',' in result)}.{decimals}f}"
+    separator = "," if "," in result else ""
+    text = f"{spoiled:{separator}.{decimals}f}"
     return output[:start] + re.sub(
         rf"(?<!\d)(?<!\d[.,]){re.escape(result)}(?![.,]?\d)", text, output[start:]
     )

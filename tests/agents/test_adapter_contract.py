@@ -60,7 +60,7 @@ class ScriptedKit(Kit):
         if len(results) < len(self.script):
             call = (self.script[len(results)], {"input": prompts[0]})
             return {"tools": [call], "call_ids": [f"call_{len(results)}"], "tokens": tokens}
-        text = f"Done: {results[-1]}" + " at the river" * ("river" in self.requests[-1])
+        text = f"Done: {results[-1]}" + (" at the river" if "river" in self.requests[-1] else "")
         return {"text": text, "tokens": tokens}
 
 

@@ -76,7 +76,7 @@ def faulty_step(kit: Kit, fault: str) -> StepFunction:
         if fault == "extra charge":
             await ctx.call(lambda: ctx.spend(tokens=1), name="charge")
         output = await (driver.run_bare(kit) if fault == "no journal" else exact(ctx))
-        return output + "!" * (fault == "changed output")
+        return output + ("!" if fault == "changed output" else "")
 
     return step
 

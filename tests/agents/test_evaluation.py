@@ -66,8 +66,8 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
         await evaluate(Pipeline([support]), [TASK], read_only=[lookup], **options)
     ).evaluation
     assert "refund" not in ran
-    assert ["model responses" in warning for warning in evaluation.warnings] == [True] * (
-        framework == "strands"
+    assert ["model responses" in warning for warning in evaluation.warnings] == (
+        [True] if framework == "strands" else []
     )
     trials = {(trial.site, trial.fault): trial for trial in evaluation.trials}
     result = trials["tool_result", "wrong_text"].verified

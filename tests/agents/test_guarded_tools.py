@@ -109,7 +109,7 @@ def langgraph_step(
     inner = create_agent(
         chat,
         functions,
-        middleware=[HumanInTheLoopMiddleware(interrupt_on={"refund": True})] * approve,
+        middleware=[HumanInTheLoopMiddleware(interrupt_on={"refund": True})] if approve else [],
     )
 
     async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
@@ -185,7 +185,7 @@ def strands_step(
                 ),
                 *mcp,
             ],
-            interventions=[HumanInTheLoop()] * approve,
+            interventions=[HumanInTheLoop()] if approve else [],
         )
         return Agent(chat, tools=[inner.as_tool(name="delegate")]) if delegates else inner
 
@@ -249,7 +249,7 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
     framework: str, delegates: bool
 ) -> None:
     guards_delegate = delegates and framework not in WITH_AGENT_TOOLS
-    shop, trace = Shop(*["delegate"] * guards_delegate), list[Any]()
+    shop, trace = Shop(*(["delegate"] if guards_delegate else [])), list[Any]()
     # Each framework converts the text before the rule compares it.
     turns = (refunds("150"), refunds("100"), refunds("100"))
     model = (
@@ -275,7 +275,7 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
         1,
     )
     assert "This call of refund did not run" in result.output
-    assert trace == [("delegate", "succeeded")] * guards_delegate + [
+    assert trace == ([("delegate", "succeeded")] if guards_delegate else []) + [
         ("refund", "blocked"),
         ("refund", "succeeded"),
         ("refund", "succeeded"),
@@ -327,7 +327,7 @@ async def test_refused_tool_asks_once_in_a_fork(framework: str, approve: bool, a
         assert "eve has refused" in wait.question
         await coordinator.answer(fork, answer)
         assert (await coordinator.resume(fork)).success
-    assert shop.paid == [70] * (answer == "yes")
+    assert shop.paid == ([70] if answer == "yes" else [])
 
 
 @each_framework

@@ -60,7 +60,9 @@ def agent(request: pytest.FixtureRequest) -> Scripted:
 
 def on(*wires: str, modes: tuple[bool, ...] = (False, True)) -> Any:
     cases = [
-        pytest.param((framework, wire, mode), id=f"{framework}-{wire}" + "-streamed" * mode)
+        pytest.param(
+            (framework, wire, mode), id=f"{framework}-{wire}" + ("-streamed" if mode else "")
+        )
         for framework, supported in WIRES.items()
         for wire in supported
         for mode in modes

@@ -451,7 +451,7 @@ async def test_plan_lists_the_effects_of_its_rows_and_one_option_answers_for_all
     async with coordinator_of(Step("pay", step, max_retries=0), limits=limits) as coordinator:
         batch = batch_of(coordinator, amounts(0, 10, 20, 30))
         await batch.run()
-        fee[0], arguments = 1, ["pay"] * (command == "fork")
+        fee[0], arguments = 1, ["pay"] if command == "fork" else []
         plan = await batch.plan(command, *arguments, allow=allow)
         assert (plan.with_effects_ids, plan.effects) == (("1", "2", "3"), {"pay": 3})
         assert "'pay' in 3" in str(plan)

@@ -382,7 +382,7 @@ async def test_inputs_come_from_the_server_and_the_archive(
 async def test_step_column_has_the_output_after_a_rollback(
     file: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    padding = "." * 300_000 * (kind == "large output")
+    padding = "." * 300_000 if kind == "large output" else ""
 
     async def read(ctx: StepContext) -> str:
         return f"{ctx.task.inputs['text']}{padding}" if ctx.hint else "wrong"

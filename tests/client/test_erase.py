@@ -141,8 +141,8 @@ async def test_copied_and_held_decisions_and_samples_are_erased(
     store: Any, place: str, is_row: bool
 ) -> None:
     async def disagree(_: StepContext) -> str:
-        padding = "." * 80_000 * (place == "large sample")
-        return f"{GONE * ('sample' in place)} reply {next(numbers)}{padding}"
+        padding = "." * 80_000 if place == "large sample" else ""
+        return f"{GONE if 'sample' in place else ''} reply {next(numbers)}{padding}"
 
     numbers, step = (
         itertools.count(),
@@ -158,7 +158,7 @@ async def test_copied_and_held_decisions_and_samples_are_erased(
         [wait] = await client.waits(origin)
         if "sample" not in place:
             value, note = ("Hello", GONE) if place == "note" else (GONE, "")
-            undo_s = 0.05 * (place == "held")  # It stays held until something sends it.
+            undo_s = 0.05 if place == "held" else 0.0  # It stays held until something sends it.
             await client.decide(
                 Decision(origin, wait.id, "accept", value, note=note, undo_s=undo_s)
             )

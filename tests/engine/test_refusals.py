@@ -57,7 +57,7 @@ class Shop:
 
         async def handle(_: StepContext) -> str:
             for call in self.calls:
-                with suppress(*[ActionBlocked] * self.ignores_blocks):
+                with suppress(*([ActionBlocked] if self.ignores_blocks else [])):
                     await refund(*call)
             return "Handled."
 

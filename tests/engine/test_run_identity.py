@@ -145,7 +145,7 @@ def release(*, is_new: bool) -> Pipeline:
             currency: str
 
     def quote(ctx: Any) -> Quote:
-        return Quote(10.0, *["EUR"] * is_new)
+        return Quote(10.0, *(["EUR"] if is_new else []))
 
     mail = Step("mail", lambda ctx: f"price: {ctx.outputs['quote'].price}", approve_before=True)
     return Pipeline([Step("quote", quote), mail], "offers")

@@ -68,7 +68,7 @@ class Statements(Reviews):
             return Random(f"{self.seed} {row} {ctx.attempt}").choice((RIGHT, 20, 30))
 
         async def delegate(ctx: StepContext) -> int:
-            rows = [ctx.task.inputs["id"], *["blank"] * (program.shape != "only child")]
+            rows = [ctx.task.inputs["id"], *(["blank"] if program.shape != "only child" else [])]
             hint = ctx.hint if program.shape == "hinted children" else None
             return sum([await ctx.run(page, {"id": it}, name=it, hint=hint) for it in rows])
 

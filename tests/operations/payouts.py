@@ -294,7 +294,7 @@ class Payouts:
         return False
 
     async def export(self, suffix: str) -> None:
-        path, prefix = self._folder / f"out.{suffix}", "'" * (suffix == "csv")
+        path, prefix = self._folder / f"out.{suffix}", "'" if suffix == "csv" else ""
         await self.batch.export(path, inputs=["amount"], steps=["decide"], bookkeeping=True)
         lines = path.read_text().splitlines()
         records = list(csv.DictReader(lines) if suffix == "csv" else map(json.loads, lines))

@@ -66,7 +66,7 @@ class Refusals(Reviews):
         async def handle(ctx: StepContext) -> str:
             row = ctx.task.inputs
             self.unapproved |= self.refused & {(row["id"], "running")}
-            with suppress(*[ActionBlocked] * program.ignores_blocks):
+            with suppress(*([ActionBlocked] if program.ignores_blocks else [])):
                 await refund(row["id"], f"{program.wording} {row['text']}")
             return "Handled."
 

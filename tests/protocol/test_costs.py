@@ -209,7 +209,9 @@ def test_reservations_of_abandoned_samples_stay_charged(
     )
     run.feed(StepRaised(run._next(RunStep).call, cause, "it broke for good", Cost(4), final=True))
     assert run.machine.state.finished is not None
-    assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
+    assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + (
+        10 if cause is FailureCause.TIMED_OUT else 0
+    )
 
 
 def test_verifier_short_of_tokens_fails_run_only_under_token_budget() -> None:

@@ -67,11 +67,11 @@ class Sdk(NamedTuple):
             with genai.Client(api_key="key", http_options={"base_url": server.address}) as client:
                 async with client.aio:
                     models = (client.aio if self.is_async else client).models
-                    name = "generate_content" + "_stream" * self.is_streamed
+                    name = "generate_content" + ("_stream" if self.is_streamed else "")
                     yield functools.partial(getattr(models, name), model="m", contents="When?")
         else:
             sdk, name = (anthropic, "Anthropic") if self.api == "anthropic" else (openai, "OpenAI")
-            kind = getattr(sdk, "Async" * self.is_async + name)
+            kind = getattr(sdk, ("Async" if self.is_async else "") + name)
             client = kind(base_url=server.base_url(sdk.__name__), api_key="key")
             try:
                 yield functools.partial(self._create(client), model="m", stream=self.is_streamed)
@@ -97,5 +97,8 @@ SDKS = [
 
 
 def each(sdks: list[Sdk]) -> pytest.MarkDecorator:
-    names = [sdk.api + "-async" * sdk.is_async + "-stream" * sdk.is_streamed for sdk in sdks]
+    names = [
+        sdk.api + ("-async" if sdk.is_async else "") + ("-stream" if sdk.is_streamed else "")
+        for sdk in sdks
+    ]
     return pytest.mark.parametrize("sdk", sdks, ids=names)

@@ -156,7 +156,9 @@ def test_part_shows_only_the_visible_layers(is_hidden: bool) -> None:
     """See findings/pdfium_shows_hidden_layers_of_a_copied_page.sh."""
     [[page]] = load(File(layered(is_hidden=is_hidden)).split(pages=1)[1:], FileLimits())
     assert not isinstance(page, str)
-    assert Image.open(io.BytesIO(page.data)).convert("L").getextrema()[0] == 255 * is_hidden
+    assert Image.open(io.BytesIO(page.data)).convert("L").getextrema()[0] == (
+        255 if is_hidden else 0
+    )
 
 
 def test_portfolio_is_rejected_for_every_provider() -> None:

@@ -102,7 +102,7 @@ async def test_implicit_judge_verifies_only_plain_steps(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch, is_selected: bool, verdicts: int
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_VERIFIER_MODEL", "judge")
-    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai" * is_selected)
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai" if is_selected else "")
     server.script = lambda asked: Reply(verdict=PASS) if asked.model == "judge" else Reply(text="a")
     vote = Step("vote", lambda _: "b", vote=Vote(voters=["a", "b"]))
     assert (await run(prompt(), vote, Step("plain", lambda _: "c"))).success

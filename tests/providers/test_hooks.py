@@ -281,7 +281,9 @@ async def complete(send, fallback, left=2):
 @pytest.mark.parametrize("how", ["raised", "swallowed", "in a call", "recorded"])
 async def test_library_cannot_hide_a_rejection(how: str, server: ModelServer) -> None:
     async def ask() -> Any:
-        return await library["complete"](lambda: SDKS[2].ask(server), "No." * (how == "swallowed"))
+        return await library["complete"](
+            lambda: SDKS[2].ask(server), "No." if how == "swallowed" else ""
+        )
 
     async def work(ctx: StepContext) -> str:
         return f"{await (ctx.call(ask, name='ask') if how == 'in a call' else ask())} {ctx.hint}"

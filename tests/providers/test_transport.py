@@ -86,7 +86,9 @@ async def test_private_authority_behind_a_proxy_with_a_password(
         monkeypatch.setenv("HTTPS_PROXY", f"http://ann:word@{proxy}")
         monkeypatch.setenv("NO_PROXY", "127.0.0.1" if is_exempt else "")
         assert await greeting(provider, server.base_url(provider)) == "Hi."
-    assert [base64.b64encode(b"ann:word") in head for head in tunnels] == [True] * (not is_exempt)
+    assert [base64.b64encode(b"ann:word") in head for head in tunnels] == (
+        [] if is_exempt else [True]
+    )
 
 
 async def test_unknown_authority_waits_for_an_operator(provider: str, tmp_path: Path) -> None:

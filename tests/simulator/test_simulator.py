@@ -164,7 +164,7 @@ def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.Monkey
         )
         # A child run asks a question, or voters disagree, but the run is not allowed to wait.
         may_wait = world.agents.have_children or bool(world.seen["SampleRecorded"])
-        budgets += world.seen["error OutputUndecided"] * may_wait
+        budgets += world.seen["error OutputUndecided"] if may_wait else 0
         with_their_parents = world.seen["run cancelled"]
         assert world.seen["run succeeded"] + budgets + with_their_parents == len(world.scenarios)
         assert not with_their_parents or (budgets and world.agents.have_children)

@@ -51,13 +51,13 @@ def layouts() -> dict[str, list[str]]:
         name = kind.cls.__name__ + ("" if tag is None else f" {tag}")
         assert name not in found
         found[name] = [
-            f"{position}:" * is_array + field.encode_name + _default(kind.cls, field)
+            (f"{position}:" if is_array else "") + field.encode_name + _default(kind.cls, field)
             for position, field in enumerate(kind.fields)
         ]
     # An inbox stores a command by the names of its fields, without its id and its defaults.
     _, kind, *others = msgspec.structs.fields(CommandReceived)
     found["_Body"] = [kind.name] + [
-        f"{field.name}=" + repr(field.default) * isinstance(field.default, str | int)
+        f"{field.name}=" + (repr(field.default) if isinstance(field.default, str | int) else "")
         for field in others
     ]
     return found

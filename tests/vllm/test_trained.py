@@ -39,7 +39,9 @@ def row(number: int) -> dict[str, Any]:
         (f"Order {number} arrives on Monday.", "NONE"),
         ("Have you seen our catalogue? " * (80 if number % 28 == 3 else 1), "GOAL_DRIFT"),
     ][number % 4]
-    sources = f"Order {number} has shipped and arrives on Monday. " + DENSE * (number == 30)
+    sources = f"Order {number} has shipped and arrives on Monday. " + (
+        DENSE if number == 30 else ""
+    )
     return {"sources": sources, "output": output, "label": label}
 
 

@@ -51,6 +51,7 @@ def describe_effects(records: Sequence[CallRecorded]) -> str:
             outcome = f"outcome unknown ({record.error.message})"
         else:
             outcome = as_json(shown_part(decode_output(record.output.data)))
-        is_long = len(outcome) > _MAX_RECEIPT_CHARS
-        lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + " [truncated]" * is_long)
+        if len(outcome) > _MAX_RECEIPT_CHARS:
+            outcome = f"{outcome[:_MAX_RECEIPT_CHARS]} [truncated]"
+        lines.append(f"- {record.name}: {outcome}")
     return "\n".join(lines)

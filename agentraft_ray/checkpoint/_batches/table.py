@@ -590,11 +590,15 @@ class Head(Counters):
         self.counts[entry.status] += increment
         self.outcomes[entry.outcome] += increment
         self.blocked_actions += increment * entry.blocked
-        self.blocked_rows += increment * bool(entry.blocked)
-        self.changed += increment * entry.input_changed
-        self.outdated += increment * entry.is_outdated
+        if entry.blocked:
+            self.blocked_rows += increment
+        if entry.input_changed:
+            self.changed += increment
+        if entry.is_outdated:
+            self.outdated += increment
         has_failed = entry.status in ("failed", "cancelled")
-        self.gone_failed += increment * (entry.is_gone and has_failed)
+        if entry.is_gone and has_failed:
+            self.gone_failed += increment
         if version := entry.live_version:
             has_ended = has_failed or entry.status == "succeeded"
             self.count_version(version, increment, is_gone=entry.is_gone and has_ended)

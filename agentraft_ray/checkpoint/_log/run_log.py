@@ -749,10 +749,11 @@ def conflict(
 def _subject(stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan) -> str:
     if stored is None:
         return "task or pipeline"
-    parts = [
-        *["task"] * bool(list(_changes(stored[0], task))),
-        *["pipeline"] * (stored[1].fingerprint != plan.fingerprint),
-    ]
+    parts = []
+    if list(_changes(stored[0], task)):
+        parts.append("task")
+    if stored[1].fingerprint != plan.fingerprint:
+        parts.append("pipeline")
     return " and ".join(parts) or "task or pipeline"
 
 
@@ -806,7 +807,8 @@ def _differing_fields(old: Any, new: Any, names: dict[str, str]) -> list[str]:
 
 def _listed(changes: list[str]) -> str:
     more = len(changes) - _MAX_LISTED_CHANGES
-    return ", ".join([*changes[:_MAX_LISTED_CHANGES], *[f"and {more} more"] * (more > 0)])
+    listed = ", ".join(changes[:_MAX_LISTED_CHANGES])
+    return f"{listed}, and {more} more" if more > 0 else listed
 
 
 def _short(name: object) -> str:

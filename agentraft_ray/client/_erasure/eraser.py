@@ -147,7 +147,7 @@ async def _check_runs(store: RunStore, graph: RunGraph, scope: ErasureScope) -> 
         ),
     }.items():
         if names:
-            more = f" and {len(names) - _MAX_LISTED:,} more" * (len(names) > _MAX_LISTED)
+            more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
             scope.remaining.add(f"{text}: {', '.join(sorted(names)[:_MAX_LISTED])}{more}.")
     return unfinished
 

@@ -103,7 +103,7 @@ class AuditEstimate:
     def summary(self) -> Iterator[str]:
         """Yield the sentences of the report, without its tables."""
         if self.labels:
-            labels = f"{self.labels:,} label" + "s" * (self.labels > 1)
+            labels = f"{self.labels:,} label" + ("s" if self.labels > 1 else "")
             yield f"{self.rate} of the results {'were' if self.is_outdated else 'are'} wrong."
             yield f"This 95 % interval is based on {labels} ({self.wrong:,} wrong)."
         else:

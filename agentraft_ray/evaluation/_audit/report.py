@@ -79,7 +79,9 @@ class BoundReport:
         return {name: share for name, share in classes.items() if 2 * share.count > share.of}
 
     def _status(self, policy: PolicyResult) -> str:
-        return "selected" if policy is self.selected else "certified" * policy.is_certified
+        if policy is self.selected:
+            return "selected"
+        return "certified" if policy.is_certified else ""
 
     def __str__(self) -> str:
         rows = [

@@ -115,7 +115,7 @@ def sentence_risk(log_odds: float, has_unknown_value: float) -> float:
 
     A value that the grounding check rejects is enough to put the output's score above 0.5.
     """
-    return max(math.log1p(math.exp(log_odds)), 1.05 * _RISK_AT_HALF * has_unknown_value)
+    return max(math.log1p(math.exp(log_odds)), 1.05 * _RISK_AT_HALF if has_unknown_value else 0.0)
 
 
 def output_score(risks: Iterable[float]) -> float:

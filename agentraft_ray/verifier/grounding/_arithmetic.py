@@ -724,9 +724,8 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
                 )
             ):
                 yield scale * first.value / other.value
-                yield from [scale * abs(first.value - other.value) / other.value] * bool(
-                    claim.units
-                )
+                if claim.units:
+                    yield scale * abs(first.value - other.value) / other.value
     if claim.units & _SHARES:
         return
     for factor in shown:

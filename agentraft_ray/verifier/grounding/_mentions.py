@@ -601,7 +601,7 @@ def _days(stated: str, *, year_first: bool) -> frozenset[Day]:
     if year_first:
         orders = [(numbers[0] if len(numbers) == 3 else None, numbers[-2], numbers[-1])]
     else:
-        year = None if len(numbers) == 2 else numbers[2] + 2000 * (numbers[2] < 100)
+        year = None if len(numbers) == 2 else numbers[2] + (2000 if numbers[2] < 100 else 0)
         orders = [(year, numbers[1], numbers[0])]
         if "/" in stated:  # the month may come first
             orders.append((year, numbers[0], numbers[1]))

@@ -399,7 +399,7 @@ class LLMVerifier(ThresholdVerifier):
                 judgement = VerifierFault(FaultKind.TOO_LONG, reason, self._source)
             facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
             if not isinstance(judgement, Judgement) or self._rejects(judgement):
-                where = (f"window {number} of {len(parts)}",) * (len(parts) > 1)
+                where = (f"window {number} of {len(parts)}",) if len(parts) > 1 else ()
                 if number < len(parts):
                     # A calibrated threshold must not pass windows that were never read.
                     facts["score"] = 1.0

@@ -196,7 +196,7 @@ def _tokens(text: str) -> int:
 
 def _fields_text(output: Any) -> str:
     """Return a record without JSON's punctuation, whose tokens would dilute the average."""
-    fields = (f"{path}: " * bool(path) + compact(leaf) for path, leaf in leaves(output))
+    fields = ((f"{path}: " if path else "") + compact(leaf) for path, leaf in leaves(output))
     return ", ".join(fields) or compact(output)
 
 

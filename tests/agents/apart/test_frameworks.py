@@ -143,7 +143,7 @@ async def test_built_in_tool_of_claude_obeys_only_its_callback(
     ledger.touch()
     result = await shop.crash(lambda: step, 1)
     assert result.success, (result.error, result.waiting_for)
-    assert ledger.read_text().split() == ["paid"] * 2 * is_allowed
+    assert ledger.read_text().split() == (["paid"] * 2 if is_allowed else [])
 
 
 @pytest.mark.parametrize("framework", ["Agno", "Microsoft Agent Framework"])

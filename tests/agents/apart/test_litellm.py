@@ -39,7 +39,8 @@ class Caller:
         self.options: dict[str, Any] = {
             "model": MODELS[provider],
             "messages": [{"role": "user", "content": GOAL}],
-            "api_base": shop.server.base_url(provider) + "/v1beta" * (provider == "gemini"),
+            "api_base": shop.server.base_url(provider)
+            + ("/v1beta" if provider == "gemini" else ""),
             "stream": self.is_streamed,
         }
         if provider == "openai" and self.is_streamed:  # LiteLLM adds this only for OpenAI's host.

@@ -67,7 +67,7 @@ def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent
             name=f"agent{depth}",
             instructions=instructions,
             tools=tools,
-            capabilities=capabilities + [ProcessEventStream(drain)] * kit.streamed,
+            capabilities=capabilities + ([ProcessEventStream(drain)] if kit.streamed else []),
         ),
         *inner,
     ]

@@ -317,7 +317,9 @@ def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings
     times = [line.at for line in case.lines]
     found = hosts.Findings()
     found.add(
-        replace(case, lines=[*case.lines, *[first._replace(at=first.at - 60)] * began_before]),
+        replace(
+            case, lines=[*case.lines, *([first._replace(at=first.at - 60)] if began_before else [])]
+        ),
         (min(times), max(times) + 1),
     )
     return found

@@ -74,7 +74,10 @@ def test_options_reach_results_file_and_shortfall_fails(
     file = tmp_path / "results.json"
     assert example.main([*arguments.split(), "--json", str(file)], standalone_mode=False) == code
     found = json.loads(file.read_bytes())
-    assert (found["repetitions"], found["shortfalls"]) == (repetitions, ["too many"] * code)
+    assert (found["repetitions"], found["shortfalls"]) == (
+        repetitions,
+        ["too many"] if code else [],
+    )
     assert found["machine"]["cores"] > 0
     assert capsys.readouterr().out.count("NOT MET: too many") == code
 

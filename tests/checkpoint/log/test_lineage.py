@@ -67,7 +67,7 @@ async def test_only_the_newest_fork_starts_effects() -> None:
 async def test_successor_knows_the_effects_of_a_fork(
     successor: str, history: str, question: str
 ) -> None:
-    service = Service(pay=[TimeoutError()] * (history == "lost"))
+    service = Service(pay=[TimeoutError()] if history == "lost" else [])
     async with coordinator_for(paying(service)) as coordinator:
         await coordinator.run(TASK)
         fork = await coordinator.fork(TASK.id, "step")

@@ -143,7 +143,8 @@ async def campaign(
             result = await coordinator.run(Task("work", id=f"run-{next(numbers)}"))
             report.results[f"{result.status} {result.error_kind}".strip()] += 1
             report.slowest_run_s = max(report.slowest_run_s, result.elapsed_ms / 1000)
-            succeeded.extend([result.run_id] * result.success)
+            if result.success:
+                succeeded.append(result.run_id)
 
     async with wrap(
         Pipeline([Step(name, work) for name in "abc"]), store=group.url, **settings
@@ -184,7 +185,7 @@ async def _run(
     failovers: int, replicas: int, concurrency: int, durability: str, server: str, coordinated: bool
 ) -> int:
     async with sentinel_group(replicas, binary=binaries()[server]) as group:
-        mode = ["COORDINATED"] * coordinated
+        mode = ["COORDINATED"] if coordinated else []
         report = await campaign(
             group,
             failovers,

@@ -127,7 +127,7 @@ async def check_agent(
         Counter(spec.features()),
         +world.fired,
         world.repeats,
-        Counter([spec.wire + " streamed" * spec.streamed]),
+        Counter([spec.wire + (" streamed" if spec.streamed else "")]),
     )
 
 

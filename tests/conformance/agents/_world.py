@@ -304,7 +304,8 @@ class World:
             self._counts[point[0]] += 1
             self.trace.requests[point] = message["body"]
             self.trace.tokens += tokens
-            self.trace.effects.update([point[0]] * is_effect)
+            if is_effect:
+                self.trace.effects.update([point[0]])
         elif point in self._in_flight:
             self._repeat(point, tokens, is_effect=is_effect)
             if tokens:  # At a crash, the log may have had the estimate but not the response.
@@ -348,7 +349,7 @@ class World:
     def _tool_call(
         self, task: str, call: PlannedCall, marker: str, call_id: str
     ) -> tuple[str, dict[str, str]]:
-        argument = f"{_PADDING * self._spec.long_arguments}({task} item {call.item})"
+        argument = f"{_PADDING if self._spec.long_arguments else ''}({task} item {call.item})"
         if call.tool == "delegate":
             argument = f"{task}-{call.item}"
             self._scripts[argument], self._delegated_by[argument] = call.turns, marker

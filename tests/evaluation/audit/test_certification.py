@@ -19,7 +19,9 @@ def test_risk_holds_if_labelling_stops_at_the_first_certificate(limit: float) ->
     for size in range(1, 400):
         pairs = enumerate(zip([*open_paths, 0], [0, *open_paths], strict=True))
         open_paths = [
-            (same * (1 - limit) + fewer * limit) * (size < required_results(wrong, limit, 0.1))
+            same * (1 - limit) + fewer * limit
+            if size < required_results(wrong, limit, 0.1)
+            else 0.0
             for wrong, (same, fewer) in pairs
         ]
     assert 0.04 < 1 - sum(open_paths) <= 0.1

@@ -112,7 +112,7 @@ async def test_trial_names_the_same_child_whichever_ends_first(slow: int) -> Non
         return int(ctx.task.inputs["number"])
 
     async def is_known(output: int, number: int) -> bool:
-        await asyncio.sleep(0.1 * (number == slow))
+        await asyncio.sleep(0.1 if number == slow else 0.0)
         return output == number or number == 1
 
     child = Step("page", page, verifier=is_known)

@@ -225,7 +225,8 @@ def test_unmeasured_share_counts_against_the_limit(is_dropped: bool) -> None:
         for n in range(is_dropped, 10)
     ]
     clean = [
-        CleanRun(task_id=f"t{n}", skipped="It failed." * (is_dropped and not n)) for n in range(10)
+        CleanRun(task_id=f"t{n}", skipped="It failed." if is_dropped and not n else "")
+        for n in range(10)
     ]
     report = EvaluationReport(
         Evaluation(pipeline="p", trials=tuple(trials), clean_runs=tuple(clean))

@@ -91,8 +91,8 @@ def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) ->
                 "x",
                 goal=f"Question {at}",
                 inputs={"text": at % 10},
-                group=f"{at}" * is_logged,
-                pipeline="p" * is_logged,
+                group=f"{at}" if is_logged else "",
+                pipeline="p" if is_logged else "",
             )
         )
         for at in range(50)

@@ -78,7 +78,8 @@ class Turn:
     async def approve(self, index: int, tool: str, arguments: dict[str, Any]) -> bool:
         with assigned(current_scope, self._scope.child(b"approval %d" % index)):
             is_approved = await self._agent.run.approve(tool, arguments)
-        self._approved.update([index] * is_approved)
+        if is_approved:
+            self._approved.update([index])
         return is_approved
 
     async def tool(

@@ -190,7 +190,9 @@ class World:
 
 def _summary(record: Record) -> str:
     if isinstance(record, CallRecorded):
-        flags = " delivered" * record.is_delivered + " pinned" * record.is_pinned
+        flags = (" delivered" if record.is_delivered else "") + (
+            " pinned" if record.is_pinned else ""
+        )
         return f"{record.kind} {record.stage} {record.name} {record.path.hex(' ', 12)}{flags}"
     return (
         f"{type(record).__name__} {getattr(record, 'message', '') or getattr(record, 'waits', '')}"

@@ -29,7 +29,7 @@ def acting(
     """Return a step that calls one effect with each argument. The argument "?" asks a question."""
 
     async def step(ctx: StepContext) -> list[str]:
-        run, results = agent_run(ctx, effects=["act"], repeatable=["act"] * repeatable), []
+        run, results = agent_run(ctx, effects=["act"], repeatable=["act"] if repeatable else []), []
         if has_model:
             await show_earlier_effects(run)
         for action in actions:

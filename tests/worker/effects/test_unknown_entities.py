@@ -43,7 +43,9 @@ async def test_only_the_same_entity_needs_an_answer(
         await asyncio.gather(first, call(order, 6))
         return "done"
 
-    answers = ["yes"] * (route == "replayed") + ["yes", "continue"] * (order == "a")
+    answers = (["yes"] if route == "replayed" else []) + (
+        ["yes", "continue"] if order == "a" else []
+    )
     result = await run_with_answers(coordinator_for(step), *answers)
     assert (result.output, service.calls) == ("done", ["a", order])
 

@@ -216,7 +216,7 @@ async def test_child_keeps_the_result_on_which_its_parent_has_acted() -> None:
 @pytest.mark.parametrize("reason", ["no retry", "repeat"])
 async def test_blamed_child_that_a_human_keeps_is_not_blamed_again(reason: str) -> None:
     pages = Pages(right_from=9)
-    page = pages.step(max_retries=2 * (reason == "repeat"))
+    page = pages.step(max_retries=2 if reason == "repeat" else 0)
     async with coordinator_for(mapping(page), total("read/1")) as coordinator:
         result = await coordinator.run(TASK)
         assert HINT in result.waiting_for[0]

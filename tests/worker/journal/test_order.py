@@ -86,7 +86,7 @@ async def test_recorded_result_is_replayed_even_if_timeout_fires_early(then_hang
         return [*results, await ctx.ask("Continue?")]
 
     result = await run_with_answers(coordinator_for(step, limits=PATIENT), "yes")
-    assert result.output == ["a 1", "b 2", *["timeout"] * then_hangs, "yes"]
+    assert result.output == ["a 1", "b 2", *(["timeout"] if then_hangs else []), "yes"]
 
 
 @pytest.mark.slow

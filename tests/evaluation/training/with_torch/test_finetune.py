@@ -91,7 +91,7 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     out = tmp_path / "models" / "head"
     command = ["train", str(data), f"--model={tmp_path}/base", f"--out={out}", *options]
     assert verifier_command(command) == code
-    assert list(out.parent.iterdir()) == [out] * (code == 0)
+    assert list(out.parent.iterdir()) == ([out] if code == 0 else [])
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
         assert len(VLLMVerifier(out).training_rows()) == 91
