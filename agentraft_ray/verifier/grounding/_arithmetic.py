@@ -713,19 +713,7 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
             if count > 1
         )
     if PERCENT in claim.units or not claim.units:
-        scale = 100 if claim.units else 1
-        for first, other in permutations(shown, 2):
-            if (
-                first.units == other.units
-                or first.units & other.units
-                or (
-                    _is_alike(first.units, other.units)
-                    and min(first.value, other.value) > _MAX_COUNT
-                )
-            ):
-                yield scale * first.value / other.value
-                if claim.units:
-                    yield scale * abs(first.value - other.value) / other.value
+        yield from _ratios(shown, is_percent=bool(claim.units))
     if claim.units & _SHARES:
         return
     for factor in shown:
@@ -737,6 +725,20 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
                 )
             elif _is_factor(factor, claim):
                 yield from (term * factor.value, term / factor.value)
+
+
+def _ratios(shown: list[_Amount], *, is_percent: bool) -> Iterator[Decimal]:
+    """Yield the ratios of comparable amounts, and for a percentage their relative changes too."""
+    scale = 100 if is_percent else 1
+    for first, other in permutations(shown, 2):
+        if (
+            first.units == other.units
+            or first.units & other.units
+            or (_is_alike(first.units, other.units) and min(first.value, other.value) > _MAX_COUNT)
+        ):
+            yield scale * first.value / other.value
+            if is_percent:
+                yield scale * abs(first.value - other.value) / other.value
 
 
 def _sums(terms: list[Decimal]) -> Iterator[Decimal]:

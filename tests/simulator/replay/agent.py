@@ -79,7 +79,7 @@ class Turn:
         with assigned(current_scope, self._scope.child(b"approval %d" % index)):
             is_approved = await self._agent.run.approve(tool, arguments)
         if is_approved:
-            self._approved.update([index])
+            self._approved.add(index)
         return is_approved
 
     async def tool(
