@@ -10,6 +10,7 @@ import os
 import shlex
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import click
 
@@ -18,7 +19,7 @@ from agentraft_ray._util.terminal import ProgressLine, one_line
 from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
 from examples import local_model
-from examples.addresses import job
+from examples.addresses import configured, job
 from examples.addresses.data import records
 
 CLI = shlex.quote(os.path.relpath(Path(sys.executable).with_name("agentraft")))
@@ -42,17 +43,26 @@ async def print_events(client: Client, run_id: str) -> None:
         print(f"  {event.type.value:<15}{event.step_name:<7}{one_line(str(detail))}".rstrip())
 
 
-async def run(models: list[str], start: int, count: int) -> bool:
-    """Run the batch, print its results, and return whether every row was decided or held."""
+def start_models(stack: contextlib.ExitStack, name: str, models: list[str]) -> str:
+    """Start the local models of a batch, and return the import path of its pipeline."""
+    # A server's address is part of a step's version, so a batch resumes on its earlier ports.
+    earlier = dict(zip(models, configured.saved_models(name), strict=False))
+    served = {}
+    for model in dict.fromkeys(models):
+        port = urlsplit(earlier.get(model, "").partition("@")[2]).port
+        served[model] = stack.enter_context(local_model.serving(model, port or 0))
+    return configured.save_models(name, [served[model] for model in models])
+
+
+async def run(pipeline: str, name: str, models: list[str], start: int, count: int) -> bool:
+    """Run the batch, print its results, and return whether every row ended or waits for review."""
     # A local model is faster on inputs of similar length.
     rows = sorted(records()[start : start + count], key=lambda row: len(row["text"]))
-    settings = hashlib.sha256(repr((inspect.getsource(job), models, start, count)).encode())
-    name = f"addresses-{settings.hexdigest()[:6]}"
     print(f"Extracting city, postcode and country from {len(rows)} real company addresses")
     print(f"with {', '.join(models)}. Starting a local Ray cluster ...", flush=True)
     async with (
         Cluster.launch(store="embedded", workers=1, log_to_driver=False) as cluster,
-        wrap("examples.addresses.configured:pipeline", cluster=cluster) as coordinator,
+        wrap(pipeline, cluster=cluster) as coordinator,
     ):
         batch = coordinator.batch(
             rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=16
@@ -60,18 +70,20 @@ async def run(models: list[str], start: int, count: int) -> bool:
         bar = ProgressLine()
         try:
             status = await batch.run(
+                # The name covers the code and the models, so only a local port can have changed.
+                allow=["mixed_versions"],
                 progress=lambda now: bar.update(
-                    f"{now.succeeded} of {len(rows)} shipped, {now.waiting} held back",
+                    f"{now.succeeded} of {len(rows)} shipped, {now.waiting} waiting for review",
                     now.succeeded + now.waiting + now.failed,
                     len(rows),
-                )
+                ),
             )
         finally:
             bar.erase()
         # The example is chosen by what the loop did, not by whether the result is right.
         repaired = await batch.rows(outcome="corrected", with_inputs=True)
-        held = await batch.rows(status="waiting", limit=1, with_inputs=True)
-        for row in sorted([*repaired, *held], key=lambda row: row.accepted != "rollback")[:1]:
+        waiting = await batch.rows(status="waiting", limit=1, with_inputs=True)
+        for row in sorted([*repaired, *waiting], key=lambda row: row.accepted != "rollback")[:1]:
             print(f"\nOne row: {one_line(row.inputs['text'])}")
             await print_events(coordinator.client, str(row.run_id))
             print(f"  known answer: {row.answer}")
@@ -82,11 +94,9 @@ async def run(models: list[str], start: int, count: int) -> bool:
     print(f"\n{report}\n")
     if status.state == "paused":
         print(f"The batch is paused: {status.reason}")
-    print("The code is in examples/addresses/job.py.")
-    print(f"List the rows:    {CLI} batch rows {name}")
-    # The monitor imports the job to apply decisions. It calls no model.
-    model = shlex.quote(os.environ["MODEL"])
-    print(f"Review held rows: MODEL={model} {CLI} review --web --batch {name}")
+    print("The code is in examples/addresses/job.py. Its next run applies your reviews.")
+    print(f"List the rows:       {CLI} batch rows {name} --store embedded")
+    print(f"Review waiting rows: {CLI} review --web --batch {name} --store embedded")
     return not report.outcomes["unfinished"] and report.outcomes["failed"] < report.rows
 
 
@@ -95,14 +105,13 @@ async def run(models: list[str], start: int, count: int) -> bool:
 @click.option("--start", type=click.IntRange(0), default=200, help="The first address.")
 def main(rows: int, start: int) -> None:
     models = os.environ.get("MODEL", "").replace(",", " ").split() or [local_model.SMALL]
+    settings = hashlib.sha256(repr((inspect.getsource(job), models, start, rows)).encode())
+    name = f"addresses-{settings.hexdigest()[:6]}"
     try:
         with contextlib.ExitStack() as stack:
-            served = {
-                it: stack.enter_context(local_model.serving(it)) for it in dict.fromkeys(models)
-            }
-            os.environ["MODEL"] = ",".join(served[model] for model in models)
+            pipeline = start_models(stack, name, models)
             names = [model.partition("@http")[0] for model in models]
-            sys.exit(0 if asyncio.run(run(names, start, rows)) else 1)
+            sys.exit(0 if asyncio.run(run(pipeline, name, names, start, rows)) else 1)
     except local_model.Unavailable as reason:
         print(f"The local model is unavailable: {reason}")
         print("Running the document audit instead, which needs no model.", flush=True)

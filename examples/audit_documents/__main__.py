@@ -225,7 +225,7 @@ def _show(result: RunResult, audit: Audit, options: _Options) -> int:
 def _monitor_command(store: str) -> str:
     """Return the command that opens the monitor. A store's URL may contain a password."""
     program = shlex.quote(os.path.relpath(Path(sys.executable).with_name("agentraft")))
-    return f"{program} review --web" + ("" if store == "embedded" else " --store URL")
+    return f"{program} review --web --store {'embedded' if store == 'embedded' else 'URL'}"
 
 
 if __name__ == "__main__":

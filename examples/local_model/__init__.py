@@ -56,10 +56,10 @@ class Unavailable(Exception):
 
 
 @contextmanager
-def serving(model: str) -> Iterator[str]:
+def serving(model: str, port: int = 0) -> Iterator[str]:
     """Start a model of CHECKPOINTS and yield ``openai:name@URL``, or raise Unavailable.
 
-    Any other model is yielded unchanged.
+    The server listens on `port` if that is free. Any other model is yielded unchanged.
     """
     if model not in CHECKPOINTS:
         yield model
@@ -67,7 +67,7 @@ def serving(model: str) -> Iterator[str]:
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "localhost")
     os.environ["no_proxy"] = exempt if exempt == "*" else f"{exempt},127.0.0.1"
     with subprocess.Popen(  # noqa: S603
-        [sys.executable, "-m", __name__, model],
+        [sys.executable, "-m", __name__, model, str(port)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

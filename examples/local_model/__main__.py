@@ -23,7 +23,7 @@ if __name__ == "__main__":
         from examples.local_model.weights import prepare
 
         checkpoint = CHECKPOINTS[sys.argv[1]]
-        serve(checkpoint, prepare(checkpoint))
+        serve(checkpoint, prepare(checkpoint), int(sys.argv[2]))
     except Exception as error:  # noqa: BLE001 - the parent falls back, whatever the cause
         kind = "" if isinstance(error, Unavailable) else f"{type(error).__name__}: "
         print(kind + " ".join(str(error).split()), flush=True)

@@ -128,10 +128,13 @@ class Model:
         return [result.sequences_ids[0][:_MAX_REPLY_TOKENS] for result in results]
 
 
-def serve(checkpoint: Checkpoint, folder: Path) -> None:
-    """Load the model, print its URL, and serve requests."""
+def serve(checkpoint: Checkpoint, folder: Path, port: int) -> None:
+    """Load the model, print its URL, and serve requests on `port` or else on any free port."""
     app = FastAPI()
     app.post("/v1/chat/completions")(Model(checkpoint, folder).complete)
-    listener = socket.create_server(("127.0.0.1", 0))
+    try:
+        listener = socket.create_server(("127.0.0.1", port))
+    except OSError:
+        listener = socket.create_server(("127.0.0.1", 0))
     print(f"http://127.0.0.1:{listener.getsockname()[1]}/v1", flush=True)
     uvicorn.Server(uvicorn.Config(app, log_level="warning")).run([listener])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import json
 import os
 import re
@@ -14,8 +16,12 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer, Reply
+from examples.addresses.__main__ import start_models
+from examples.addresses.configured import saved_models
 from examples.addresses.data import records
+from tests.examples.monitor import printed_monitor
 from tests.lean_ray import lean_ray
 
 ROOT = Path(__file__).parents[2]
@@ -37,19 +43,20 @@ def output_of(*command: str, env: dict[str, str], cwd: Path = ROOT) -> str:
     return done.stdout
 
 
-async def test_blame_escalates_to_the_next_model(env: dict[str, str]) -> None:
+async def test_blame_escalates_to_the_next_model(
+    env: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     right, blamed, invented = rows = records()[6:9]
 
     def script(request: Any) -> Reply:
         prompt = request.body["messages"][-1]["content"]
         if prompt.startswith("Place"):
-            row = next(row for row in rows if row["answer"]["postcode"] in prompt)
-            return Reply(text=json.dumps({"country": row["answer"]["country"]}))
+            row = next(row for row in rows if row["answer"]["city"] in prompt)
+            country = "Atlantis" if row is invented else row["answer"]["country"]
+            return Reply(text=json.dumps({"country": country}))
         row = next(row for row in rows if row["text"] in prompt)
         parts = row["answer"] | {"state": ""}
-        if row is invented:
-            parts["city"] = "ATLANTIS"
-        elif row is blamed and request.body["model"] == "a":
+        if row is blamed and request.body["model"] == "a":
             parts["city"] = row["text"]
         return Reply(text=json.dumps(parts))
 
@@ -57,13 +64,39 @@ async def test_blame_escalates_to_the_next_model(env: dict[str, str]) -> None:
         env["MODEL"] = ",".join(f"openai:{name}@{server.base_url('openai')}" for name in "ab")
         command = sys.executable, "-m", "examples.addresses", "--start=6", "--rows=3"
         output = await asyncio.to_thread(output_of, *command, env=env)
-    assert re.search(r"without verification +1 +1 +0 +1\n +with verification +2 +0 +1 +0", output)
+    assert re.search(r"without verification +1 +2 +0 +0\n +with verification +2 +0 +1 +0", output)
     assert re.search(r"step_failed +locate.*step_rollback +split.*run_success", output, re.DOTALL)
     assert right["text"] not in output
 
     del env["MODEL"]
-    review = output.rpartition("Review held rows:")[2].replace("--web", "").strip()
-    assert "split" in output_of("sh", "-c", review, env=env)
+    assert server.address not in output
+    with printed_monitor(output, env=env, cwd=ROOT) as monitor:
+        (entry,) = monitor.get("/v1/review").json()["entries"]
+        wait, value = entry["wait"], invented["answer"]
+        assert wait["step"] == "locate"
+        decision = {"kind": "accept", "value": value}
+        monitor.post(f"/v1/review/{wait['run_id']}/{wait['id']}", json=decision).raise_for_status()
+
+    # The next run applies the decision. It runs in this process, to save a second start of Ray.
+    monkeypatch.setenv("AGENTRAFT_HOME", env["AGENTRAFT_HOME"])
+    name = output.rpartition("--batch ")[2].split()[0]
+    pipeline = f"examples.addresses.configured:{name.replace('-', '_')}"
+    async with wrap(pipeline, store="embedded") as coordinator:
+        assert (await coordinator.batch(name=name).aio.run()).succeeded == 3
+
+
+def test_batch_resumes_on_its_earlier_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    free_ports = itertools.count(5_000)
+
+    def serving(model: str, port: int) -> contextlib.nullcontext[str]:
+        return contextlib.nullcontext(f"openai:{model}@http://127.0.0.1:{port or next(free_ports)}")
+
+    monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "store"))
+    monkeypatch.setattr("examples.local_model.serving", serving)
+    for _ in range(2):
+        with contextlib.ExitStack() as stack:
+            start_models(stack, "addresses-1", ["small", "large"])
+        assert [model[-4:] for model in saved_models("addresses-1")] == ["5000", "5001"]
 
 
 @pytest.mark.parametrize(

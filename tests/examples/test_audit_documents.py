@@ -19,6 +19,7 @@ from examples.audit_documents.checks import audit_verifier
 from examples.audit_documents.licences import declared_ids, licence_ids
 from examples.audit_documents.pipeline import Audit, audit_of
 from examples.audit_documents.report import publish
+from tests.examples.monitor import printed_monitor
 from tests.lean_ray import lean_ray
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -226,7 +227,8 @@ def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -
     assert first.returncode == 0, first.stderr
     assert "🎉 run_success verified 6/6" in first.stdout
     path = Path(first.stdout.rpartition("report: ")[2].splitlines()[0])
-    assert first.stdout.endswith("agentraft review --web\n")
+    with printed_monitor(first.stdout, **_where(tmp_path)) as monitor:
+        assert [run["status"] for run in monitor.get("/v1/runs").json()["runs"]] == ["succeeded"]
     text = path.read_text()
     path.unlink()
     # The log is the same in one process and on a cluster.
