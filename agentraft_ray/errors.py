@@ -223,6 +223,21 @@ class OutputRejected(AgentRaftError):
 
     The retry receives the hint, and repeats the model calls after the step's last effect.
 
+    Examples:
+        If the model first reads ``[100, 30]``, the check of `total` sends the run back to `read`.
+
+        >>> from agentraft_ray import OutputRejected, Pipeline, Step, Task, llm, wrap
+        >>> def adds_up(output: int, read: list[int]) -> bool:
+        ...     if sum(read) != output:
+        ...         raise OutputRejected("Amounts in parentheses are negative.", blame="read")
+        ...     return True
+        >>> read = llm("List the items: {goal}", output=list[int], model="openai:gpt-6-luna")
+        >>> total = llm("What is the printed total? {goal}", output=int, model="openai:gpt-6-luna")
+        >>> pipeline = Pipeline([Step("read", read), Step("total", total, verifier=adds_up)])
+        >>> result = wrap(pipeline).run_sync(Task("Pay 100, fee (30), total 70"))
+        >>> result.steps[0].output, result.rollbacks
+        ([100, -30], 1)
+
     Args:
         message: The reason for the rejection.
         hint: The feedback for the model. Defaults to `message`.

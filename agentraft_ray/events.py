@@ -33,6 +33,16 @@ class EventType(str, Enum):
 
     STEP_START, STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are only emitted
     live. All other events are derived from the log, and can be read again later.
+
+    Examples:
+        >>> from agentraft_ray import Event, EventType, Step, Task, wrap
+        >>> def show_progress(event: Event) -> None:
+        ...     if event.type is EventType.STEP_COMMITTED:
+        ...         print("Finished", event.step_name)
+        >>> total = Step("total", lambda ctx: sum(ctx.task.inputs["amounts"]))
+        >>> task = Task("Add up the invoice", {"amounts": [100, -30]})
+        >>> result = wrap(total, on_event=show_progress).run_sync(task)
+        Finished total
     """
 
     RUN_START = "run_start"

@@ -35,9 +35,24 @@ MAX_EVIDENCE = 16  # The maximum number of items in a verdict's evidence.
 
 
 class ErrorType(str, Enum):
-    """The reason why a verifier rejected an output.
+    """The reason why a verifier rejected an output. Each value equals its name.
 
-    Each value equals its name. NONE means that the output has no error.
+    - GOAL_DRIFT: The output answers something other than the step's goal.
+    - CONTRADICTION: It contradicts the inputs, earlier outputs or itself.
+    - HALLUCINATION: It states something that no source supports.
+    - INCOMPLETE: It lacks a requested part, or reports a failure instead of a result.
+    - SCOPE_CREEP: It does more than was requested.
+    - FORMAT: It does not have the requested form.
+    - NONE: It has no error.
+
+    Examples:
+        >>> from agentraft_ray import ErrorType, VerificationResult
+        >>> def is_quoted(output: str, mail: str) -> VerificationResult:
+        ...     if output in mail:
+        ...         return VerificationResult.ok()
+        ...     return VerificationResult.fail(ErrorType.HALLUCINATION, hint="Quote the mail.")
+        >>> print(is_quoted("A-71", "Where is my order A-17?").error_type)
+        HALLUCINATION
     """
 
     NONE = "NONE"
@@ -374,7 +389,24 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
 class VerificationResult:
     """A verifier's verdict on one output.
 
-    Create one with `ok`, `fail`, `abstain` or `fault`.
+    Return one from a check if True or False is not enough. `ok` passes the output, and `fail`
+    rejects it. `abstain` means that the verifier cannot decide: the step is retried, and a human
+    reviews its last output. `fault` means that the verifier could not run.
+
+    Examples:
+        The currency of this price is CHF, so the check abstains and the run waits for review.
+
+        >>> from agentraft_ray import ErrorType, Step, Task, VerificationResult, llm, wrap
+        >>> def is_known(output: str) -> VerificationResult:
+        ...     if len(output) != 3:
+        ...         return VerificationResult.fail(ErrorType.FORMAT, hint="Use the ISO code.")
+        ...     if output not in ("EUR", "USD"):
+        ...         return VerificationResult.abstain("We have no account in this currency.")
+        ...     return VerificationResult.ok()
+        >>> read = llm("Name only the currency: {text}", model="openai:gpt-6-luna")
+        >>> step = Step("currency", read, verifier=is_known, max_retries=1)
+        >>> wrap(step).run_sync(Task("Read the price", {"text": "40 Swiss francs"})).status
+        'waiting'
 
     Attributes:
         passed: Whether the output may be committed.

@@ -58,17 +58,24 @@ _STATS_S = 5.0  # A call to an actor that waits for a node does not fail.
 
 
 class Cluster:
-    """A deployment of AgentRaft on a Ray cluster.
+    """A deployment of AgentRaft: the Ray actors that run steps and verify their outputs.
 
-    Create one with `launch`, `connect` or `auto`, use it as a sync or async context manager, and
-    pass it to `wrap` to run pipelines on it:
+    `launch` starts a deployment, `connect` joins a running one, and `auto` does whichever is
+    needed. Without a Ray cluster, `launch` and `auto` start Ray on this machine. Use the result as
+    a sync or async context manager, and pass it to `wrap`.
 
-        with Cluster.launch() as cluster:
-            result = wrap(pipeline, cluster=cluster).run_sync(task)
+    A deployment without a name belongs to its Ray job. Closing it suspends every run in progress.
+    To continue those runs, call `resume_all` on another cluster with the same store. A named
+    deployment runs until `shutdown`, or until Ray stops.
 
-    A deployment without a name belongs to its Ray job. Closing it suspends every run in progress;
-    call `resume_all` on another cluster with the same store to continue them. A named deployment
-    runs until `shutdown`, or until Ray stops.
+    Examples:
+        >>> from agentraft_ray import Step, Task, wrap
+        >>> from agentraft_ray.cluster import Cluster
+        >>> total = Step("total", lambda ctx: sum(ctx.task.inputs["amounts"]))
+        >>> with Cluster.auto() as cluster, wrap(total, cluster=cluster) as coordinator:
+        ...     result = coordinator.run_sync(Task("Add up the invoice", {"amounts": [100, -30]}))
+        >>> result.output
+        70
 
     Args:
         spec: The description of the deployment.

@@ -1740,10 +1740,25 @@ def _blocking(
 
 
 class Batch:
-    """A named, durable batch with blocking methods. Get one from `Coordinator.batch`.
+    """A named job that runs a pipeline once for each row. Get one from `Coordinator.batch`.
 
-    It has the same methods as `AsyncBatch`. They work in a notebook too, and Ctrl-C interrupts them
-    safely.
+    The rows come from a list, a table or a folder of documents. With a durable store, a batch
+    continues where it stopped if you run it again under the same name.
+
+    `AsyncBatch` documents the methods. Here they block, also in a notebook, and Ctrl-C interrupts
+    them safely.
+
+    Examples:
+        >>> from typing import Literal
+        >>> from agentraft_ray import Step, llm, wrap
+        >>> Team = Literal["billing", "delivery"]
+        >>> sort = llm("Choose the team: {text}", output=Team, model="openai:gpt-6-luna")
+        >>> tickets = [{"text": "I was charged twice."}, {"text": "Where is my parcel?"}]
+        >>> with wrap(Step("sort", sort), store="embedded") as coordinator:
+        ...     batch = coordinator.batch(tickets, name="june")
+        ...     status = batch.run(output="teams.csv")
+        ...     print(status.succeeded, [row.output for row in batch.rows()])
+        2 ['billing', 'delivery']
 
     Args:
         aio: The async batch to wrap.

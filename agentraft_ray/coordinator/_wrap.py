@@ -129,10 +129,24 @@ def wrap(
 ) -> Coordinator:
     """Return a coordinator that runs a pipeline and verifies every output before it is committed.
 
+    Run one task with the coordinator's `run_sync` or `run`, and a table of tasks with its `batch`.
+
     `store`, `durability`, `archive`, `encryption_key`, `notify` and `cluster` select the
     deployment. The other settings are the pipeline's policy, which has the same effect in one
     process and on a cluster. Deployment settings that are not passed come from the `AGENTRAFT_*`
     variables, the project's `agentraft.toml` or `pyproject.toml`, and `REDIS_URL`, in that order.
+
+    Examples:
+        The embedded store keeps each run on disk. If you start this program again, it returns the
+        stored result without calling the model.
+
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> step = Step("translate", llm("Translate to English: {text}", model="openai:gpt-6-luna"))
+        >>> task = Task("Translate the mail", {"text": "Wo ist mein Paket?"}, id="mail-17")
+        >>> with wrap(step, store="embedded") as coordinator:
+        ...     result = coordinator.run_sync(task)
+        >>> result.status, result.output
+        ('succeeded', 'Where is my parcel?')
 
     Args:
         pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
@@ -194,12 +208,6 @@ def wrap(
     Raises:
         InvalidConfig: A setting is invalid, or cannot take effect in this deployment.
         VerifierUnavailable: The provider that the environment selects is not installed.
-
-    >>> from agentraft_ray import Step, Task
-    >>> greet = Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")
-    >>> coordinator = wrap(greet, store="memory")
-    >>> coordinator.run_sync(Task("world")).output
-    'Hello, world.'
     """
     pipeline = pipeline if isinstance(pipeline, str) else as_pipeline(pipeline)
     found = as_pipeline(import_object(pipeline)) if isinstance(pipeline, str) else pipeline

@@ -134,7 +134,27 @@ class _BaseTrace:
 
 @dataclass(slots=True)
 class GuardTrace(_BaseTrace):
-    """The `trace` argument of a rule. In a `def` rule, annotate it as `SyncGuardTrace`.
+    """The calls that a step has made so far, which a guard's rule receives as `trace`.
+
+    Use it to compare a proposed effect with the results of earlier tools or with the user's
+    messages. In a `def` rule, annotate it as `SyncGuardTrace`.
+
+    Examples:
+        >>> from agentraft_ray import Guard, GuardTrace, Step, StepContext, Task, wrap
+        >>> guard = Guard()
+        >>> def total_of(order: str) -> int:
+        ...     return {"A-17": 120}[order]
+        >>> @guard.effect
+        ... async def refund(order: str, amount: int) -> str:
+        ...     return f"Refunded {amount} EUR."
+        >>> @guard.before(refund)
+        ... async def was_looked_up(order: str, amount: int, trace: GuardTrace) -> bool:
+        ...     '''Look up the order first, and refund its total.'''
+        ...     return amount in trace.results(total_of, order=order)
+        >>> async def support(ctx: StepContext) -> str:
+        ...     return await refund("A-17", await ctx.call(total_of, "A-17"))
+        >>> wrap(Step("support", support)).run_sync(Task("Refund order A-17")).output
+        'Refunded 120 EUR.'
 
     Attributes:
         call: The proposed call, with its name and arguments.

@@ -214,8 +214,26 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
 class Guard:
     """The effects of a step, and the rules that each of them must pass before it runs.
 
-    Declare a Python function with `effect`. Wherever a step calls it, the call is checked first,
-    runs once, and is listed in the run's result.
+    An effect is a call that changes something, such as a payment. Declare its function with
+    `effect`, and each rule with `before`. Wherever a step or its agent calls the function, the call
+    is checked first, runs once, and is listed in the run's result.
+
+    Examples:
+        >>> from agentraft_ray import Guard, Step, Task, wrap
+        >>> guard = Guard()
+        >>> @guard.effect
+        ... def refund(order: str, amount: int) -> str:
+        ...     return f"Refunded {amount} EUR for {order}."
+        >>> @guard.before(refund)
+        ... def is_small(amount: int) -> bool:
+        ...     '''Refunds above 100 EUR need a manager.'''
+        ...     return amount <= 100
+        >>> step = Step("refund", lambda ctx: refund(**ctx.task.inputs), max_retries=0)
+        >>> wrap(step).run_sync(Task("Refund it", {"order": "A-17", "amount": 80})).output
+        'Refunded 80 EUR for A-17.'
+        >>> result = wrap(step).run_sync(Task("Refund it", {"order": "A-18", "amount": 150}))
+        >>> [call.rule for call in result.blocked]
+        ['is_small']
 
     Args:
         effects: The names of the remote tools that change something, such as tools of an MCP
@@ -229,16 +247,6 @@ class Guard:
     Raises:
         InvalidConfig: `effects` or `unguarded` is not a collection of tools, or `effects`
             contains a Python function.
-
-    >>> guard = Guard()
-    >>> @guard.effect
-    ... def refund(order_id: str, amount: float) -> str: ...
-    >>> @guard.before(refund)
-    ... def is_small(amount: float) -> bool:
-    ...     '''Refunds above 100 EUR need a manager.'''
-    ...     return amount <= 100
-    >>> guard.rule_names(refund)
-    ('is_small',)
     """
 
     def __init__(

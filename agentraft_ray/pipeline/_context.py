@@ -140,12 +140,30 @@ class BaseContext:
 class StepContext(BaseContext):
     """The argument of a step function: the step's inputs and its recorded operations.
 
+    Use `call` to read from a model or service, `once` for an effect such as a payment, `ask` for a
+    question to a human, and `run` for a child run. The run's log records the outcome of each.
+
     After an interruption the step function runs again from the top, and recorded operations return
     their recorded outcomes. The code between them must therefore be deterministic, given the step's
     inputs and those outcomes.
 
     In an `async def` step, await the operations. In a `def` step they block and return the value;
     annotate its argument as `SyncStepContext`.
+
+    Examples:
+        >>> from agentraft_ray import Step, StepContext, Task, wrap
+        >>> def total_of(order: str) -> int:
+        ...     return {"A-17": 120}[order]
+        >>> def pay(order: str, amount: int) -> None:
+        ...     print(f"Paying {amount} EUR for {order}")
+        >>> async def refund(ctx: StepContext) -> int:
+        ...     order = ctx.task.inputs["order"]
+        ...     amount = await ctx.call(total_of, order)
+        ...     await ctx.once("pay", pay, order, amount)  # A retry does not pay again.
+        ...     return amount
+        >>> wrap(Step("refund", refund)).run_sync(Task("Refund it", {"order": "A-17"})).output
+        Paying 120 EUR for A-17
+        120
 
     Attributes:
         task: The run's task.

@@ -29,6 +29,17 @@ class Pipeline:
 
     The output of a run is the output of the step that is listed last.
 
+    Examples:
+        The second prompt reads the output of the first step by that step's name.
+
+        >>> from agentraft_ray import Pipeline, Step, Task, llm, wrap
+        >>> city = llm("Name only the city in: {address}", model="openai:gpt-6-luna")
+        >>> country = llm("Name only the country of {city}.", model="openai:gpt-6-luna")
+        >>> pipeline = Pipeline([Step("city", city), Step("country", country)], name="addresses")
+        >>> result = wrap(pipeline).run_sync(Task("Locate it", {"address": "Hafenweg 12, Bremen"}))
+        >>> [step.output for step in result.steps]
+        ['Bremen', 'Germany']
+
     Args:
         steps: The steps. A plain function becomes a step with the function's name.
         name: The name of the pipeline.
@@ -38,9 +49,6 @@ class Pipeline:
     Raises:
         InvalidPipeline: There are no steps, two steps have the same name, or `after` names an
             unknown step or forms a cycle.
-
-    >>> Pipeline([lambda ctx: 1, Step("b", lambda ctx: 2)]).parents(1)
-    (0,)
     """
 
     def __init__(

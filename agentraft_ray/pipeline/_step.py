@@ -49,6 +49,9 @@ class Criticality(str, Enum):
 class Vote:
     """A vote among several samples of one step. The winning output is then verified.
 
+    Use a vote if code cannot check the output. A voter is usually a model, a sample is one voter's
+    output, and a stage is a group of voters whose samples are compared.
+
     With `voters`, the step runs once for each voter of a stage and reads `ctx.voter`. A
     disagreement, rejection or abstention starts the next stage, so stages replace retries. After
     the last stage, the step follows `on_undecided`, and a reviewer can pick a candidate. A stage
@@ -64,6 +67,16 @@ class Vote:
     A vote does not detect a mistake that the voters share. The step may have effects only if this
     and all later stages have one voter each.
 
+    Examples:
+        Two small models read the receipt. A larger model is called only if they disagree.
+
+        >>> from agentraft_ray import Step, Task, Vote, llm, wrap
+        >>> small = ["openai:gpt-6-luna", "anthropic:claude-haiku-5-5"]
+        >>> vote = Vote([small, ["anthropic:claude-sonnet-5-5"]])
+        >>> step = Step("total", llm("What is the total? {text}", output=float), vote=vote)
+        >>> wrap(step).run_sync(Task("Read the receipt", {"text": "TOTAL 18,50"})).output
+        18.5
+
     Attributes:
         voters: A list of stages, each a list of names such as models. A flat list is one stage.
         key: A sync or async function ``key(output, task)``. Outputs with equal keys agree, and
@@ -77,9 +90,6 @@ class Vote:
 
     Raises:
         InvalidPipeline: A field is invalid, or there are neither `voters` nor a `margin`.
-
-    >>> Vote([["mini", "flash"], ["large"]]).stages
-    (('mini', 'flash'), ('large',))
     """
 
     voters: Sequence[Sequence[str]] = ()
@@ -158,6 +168,20 @@ def _is_stage(names: object) -> bool:
 @dataclass
 class Step:
     """A step of a pipeline: a function and the settings for verifying, retrying and placing it.
+
+    The output is committed only if its verifiers pass it. After a rejection, the function runs
+    again with a hint. If a check returns False, its docstring is that hint.
+
+    Examples:
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> def is_quoted(output: str, mail: str) -> bool:
+        ...     '''Copy the order number exactly as it is written.'''
+        ...     return output in mail
+        >>> find = llm("Reply with only the order number: {mail}", model="openai:gpt-6-luna")
+        >>> step = Step("order", find, verifier=is_quoted, max_retries=3)
+        >>> task = Task("Find the order", {"mail": "Where is my order A-17?"})
+        >>> wrap(step).run_sync(task).output
+        'A-17'
 
     Attributes:
         name: The name of the step, unique in its pipeline. It has 1 to 200 printable characters.

@@ -11,6 +11,17 @@ from typing import Any
 class Task:
     """The goal and inputs of a run.
 
+    A step's function reads the task as `ctx.task`. A prompt reads the goal as ``{goal}``, and each
+    input by its name.
+
+    Examples:
+        >>> from agentraft_ray import Step, Task, wrap
+        >>> task = Task("Add up the invoice", {"amounts": [100, -30]}, id="invoice-17")
+        >>> total = Step("total", lambda ctx: sum(ctx.task.inputs["amounts"]))
+        >>> result = wrap(total).run_sync(task)
+        >>> result.run_id, result.output
+        ('invoice-17', 70)
+
     Attributes:
         goal: A description of what the run should achieve. Verifiers check outputs against it.
         inputs: The input values, which must be plain data.

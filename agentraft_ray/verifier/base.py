@@ -309,6 +309,19 @@ T_co = TypeVar("T_co", covariant=True)
 class VerifyInput:
     """The request that a verifier receives: an output and its context.
 
+    It is the argument of `Verifier.verify`. A check receives it as its parameter `request`.
+
+    Examples:
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> from agentraft_ray.verifier import VerifyInput
+        >>> def is_quoted(request: VerifyInput) -> bool:
+        ...     '''Copy the order number exactly as it is written.'''
+        ...     return any(request.output in text for text in request.task.inputs.values())
+        >>> find = llm("Name only the order number: {subject} {body}", model="openai:gpt-6-luna")
+        >>> task = Task("Find the order", {"subject": "Order A-17", "body": "It is late."})
+        >>> wrap(Step("order", find, verifier=is_quoted)).run_sync(task).output
+        'A-17'
+
     Attributes:
         task: The run's task.
         step: The step that produced the output.

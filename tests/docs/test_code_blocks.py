@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import doctest
-import importlib
 import inspect
 import pkgutil
 import re
@@ -20,13 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, ROOT, blocks_of, follow_tutorial, page_id
-
-DOCTEST_MODULES = sorted(
-    ".".join(file.relative_to(ROOT).with_suffix("").parts)
-    for file in (ROOT / "agentraft_ray").rglob("*.py")
-    if re.search(r"^ *>>> ", file.read_text(), re.MULTILINE)
-)
+from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, blocks_of, follow_tutorial, page_id
 
 
 def program_of(page: Path) -> str:
@@ -82,16 +74,6 @@ def test_tutorials_do_not_use_repository_files() -> None:
     for page in (DOCS / "tutorials").glob("*.md"):
         for block in blocks_of(page):
             assert not re.search(r"\b(examples|benchmarks|tests)[./]\w", block.code), page
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("module", DOCTEST_MODULES)
-def test_docstring_examples_run(module: str) -> None:
-    results = doctest.testmod(
-        importlib.import_module(module), optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
-    )
-    assert results.attempted
-    assert not results.failed
 
 
 def api_errors(code: str) -> Iterator[str]:

@@ -14,7 +14,8 @@ from PIL import Image
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-LOOP, DOCUMENTS, GUARD = re.findall(
+# tests/evaluation/training/with_torch/test_classifier.py runs the last example.
+LOOP, DOCUMENTS, GUARD, TRAINED = re.findall(
     r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL
 )
 

@@ -33,6 +33,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.verifier import CallableVerifier
 from examples import fan_out, provider_outage
+from tests.docs.docstrings import examples_of, run_example
 from tests.ray.pipelines import (
     BLAMING,
     BY_FIELD,
@@ -480,3 +481,8 @@ async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Pa
 def test_blamed_child_runs_again_on_a_cluster(cluster: Cluster) -> None:
     with wrap(BLAMING, cluster=cluster) as coordinator:
         assert coordinator.run_sync(Task("Read")).output == "unread repaired"
+
+
+@pytest.mark.usefixtures("cluster")
+def test_docstring_example() -> None:
+    run_example(*examples_of(Cluster))

@@ -96,6 +96,18 @@ def llm(
     rejected, and the retry's prompt includes the reason. Verifiers use the task and earlier outputs
     as sources, but not the prompt, so an answer copied from an example is not grounded.
 
+    Examples:
+        >>> from dataclasses import dataclass
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> @dataclass
+        ... class Receipt:
+        ...     shop: str
+        ...     total: float
+        >>> read = llm("Read this receipt: {text}", output=Receipt, model="openai:gpt-6-luna")
+        >>> task = Task("Read the receipt", {"text": "Kiosk, 2 coffees, total 7.80"})
+        >>> wrap(Step("read", read)).run_sync(task).output
+        Receipt(shop='Kiosk', total=7.8)
+
     Args:
         prompt: A template, or a sync or async function of the step's context. In a template,
             ``{name}`` is an input of the task, the output of an earlier step, or the task's
@@ -131,10 +143,6 @@ def llm(
     Raises:
         InvalidConfig: An argument is invalid, or the templates have no placeholder or use the
             syntax of another template language, such as Jinja's statements.
-
-    >>> from agentraft_ray import Step
-    >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
-    >>> step = Step("cities", cities)
     """
     if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")

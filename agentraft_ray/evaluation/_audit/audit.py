@@ -59,11 +59,34 @@ _NO_FRESH_ROWS = (
 
 
 class Audit:
-    """The measurement of a batch's errors on a uniform sample of its rows.
+    """A measurement of how many results of a batch are wrong, from a random sample of its rows.
 
-    Call `draw`, and `label` the rows that `unlabelled` returns. Labels count in that order, up to
-    the first row without a label. Several processes can work on one audit. Methods raise
-    `BatchNotFound` if the batch does not exist, and `InvalidConfig` if they need a missing sample.
+    Call `draw` to take the sample, `label` for each row that `unlabelled` returns, and `estimate`
+    for the error rate. Label the rows in that order. The estimate ends at the first row without a
+    label, because skipping the hard rows would bias it.
+
+    Several processes can work on one audit. Methods raise `BatchNotFound` if the batch does not
+    exist, and `InvalidConfig` if they need a sample that has not been drawn.
+
+    Examples:
+        Here the model misreads one amount. The dict `correct` stands in for a human auditor.
+
+        >>> import asyncio
+        >>> from agentraft_ray import Step, llm, wrap
+        >>> from agentraft_ray.evaluation import Audit
+        >>> read = llm("Write as a number: {text}", output=int, model="openai:gpt-6-luna")
+        >>> correct = {"eighty": 80, "a dozen": 12, "a score": 20, "1.2k": 1200}
+        >>> async def measure():
+        ...     async with wrap(Step("read", read)) as coordinator:
+        ...         rows = [{"text": text} for text in correct]
+        ...         await coordinator.batch(rows, name="amounts").aio.run()
+        ...         audit = Audit(coordinator, "amounts")
+        ...         await audit.draw(size=300)
+        ...         for item in await audit.unlabelled(None):
+        ...             await audit.label(item.run_id, value=correct[item.inputs["text"]])
+        ...         return await audit.estimate()
+        >>> print(asyncio.run(measure()).rate)  # with its 95 % interval
+        25.0 % (0.6 to 80.6)
 
     Args:
         client: The client of the batch's store. Pass a coordinator instead to compare labels by

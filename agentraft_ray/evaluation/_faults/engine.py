@@ -162,14 +162,35 @@ async def evaluate(
     on_progress: Callable[[BatchStatus], None] | None = None,
     **policy: Unpack[PipelineOptions],
 ) -> EvaluationReport:
-    """Inject faults into a pipeline, and report the outcome of each fault.
+    """Inject faults into a pipeline, and report which of them its checks catch.
 
-    Each task runs once without a fault (the clean run). For each fault, a trial replays that run up
-    to the place where the fault is injected (its site) and continues from there, with and without
-    verifiers and guards. Calls that are declared as effects never run. Step code does run, so I/O
-    that bypasses the step's context happens again. Without `cluster`, other runs in this process
-    fail at their next effect until the evaluation ends. A task that is invalid, or for which a
-    scorer, stub or fault raises, fails alone and counts against `EvaluationReport.check`.
+    A fault is a deliberate error, such as a changed number or a failing tool. Each task first runs
+    without a fault (the clean run). For each fault, a trial replays that run up to the place where
+    the fault is injected (its site). It continues from there, with and without verifiers and
+    guards.
+
+    Calls that are declared as effects never run. Step code does run, so I/O that bypasses the
+    step's context happens again. Without `cluster`, other runs in this process fail at their next
+    effect until the evaluation ends.
+
+    If a task is invalid, or its scorer, stub or fault raises an error, only that task fails. It
+    counts against `EvaluationReport.check`.
+
+    Examples:
+        With its check, this step recovers from a changed number. Without it, the error is silent.
+
+        >>> import asyncio
+        >>> from agentraft_ray import Step, Task, llm
+        >>> from agentraft_ray.evaluation import evaluate
+        >>> def adds_up(output: int, amounts: list[int]) -> bool:
+        ...     return output == sum(amounts)
+        >>> total = llm("Add up {amounts}.", output=int, model="openai:gpt-6-luna")
+        >>> step = Step("total", total, verifier=adds_up)
+        >>> tasks = [Task("Add up the invoice", {"amounts": [100, -30]})]
+        >>> report = asyncio.run(evaluate(step, tasks, faults=["changed_number"]))
+        >>> trial = report.evaluation.trials[0]
+        >>> print(trial.verified.outcome, trial.unverified.outcome)
+        recovered silent
 
     Args:
         pipeline: The pipeline or step, or its import path.

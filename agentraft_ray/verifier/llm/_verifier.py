@@ -109,6 +109,10 @@ _IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
 class LLMVerifier(ThresholdVerifier):
     """A verifier that requests a verdict from a language model.
 
+    Use it for requirements that code cannot check, such as a policy. The model, called the judge,
+    sees the task, the step's goal or prompts, and the output. If it rejects the output, its hint
+    goes to the step's next attempt.
+
     A reply that cannot be parsed is a fault, never a pass. An empty output is rejected as
     INCOMPLETE without a call. A long output is verified in overlapping windows, in order, and the
     first window that does not pass decides the verdict.
@@ -121,6 +125,17 @@ class LLMVerifier(ThresholdVerifier):
     The model receives PDFs and images as in `llm`. The verifier abstains if a file cannot be sent.
 
     The provider's SDK and credentials are not needed until the first verdict.
+
+    Examples:
+        Here the first reply promises a refund, so the judge rejects it and the step runs again.
+
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> from agentraft_ray.verifier import LLMVerifier
+        >>> judge = LLMVerifier(model="openai:gpt-6-luna", rubric="Never promise a refund.")
+        >>> reply = llm("Answer this customer: {mail}", model="openai:gpt-6-luna")
+        >>> task = Task("Answer the mail", {"mail": "My parcel is late."})
+        >>> wrap(Step("reply", reply, verifier=judge)).run_sync(task).output
+        'We are sorry, and will ask the courier.'
 
     Args:
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that

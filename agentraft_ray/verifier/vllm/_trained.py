@@ -18,19 +18,31 @@ __all__ = ["TrainedVerifier"]
 
 
 class TrainedVerifier(ModelVerifier):
-    """A classifier or head of ``agentraft verifier train``, which runs on this process's CPU.
+    """A verifier that runs a small model from ``agentraft verifier train`` on this process's CPU.
 
-    Concurrent verdicts share a batch, which runs outside the event loop. On a cluster, each
-    verifier actor loads the model, so its node needs the extra `encoder`. `VLLMVerifier` serves the
-    same files on a GPU, with the same scores.
+    The model is a classifier, which predicts a step's class from its inputs, or a head, which tells
+    right from wrong outputs. If a classifier rejects an output, the step moves to its next model
+    without a hint, or else waits for review. A classifier abstains on a class that it has not
+    learned.
 
-    A classifier's rejection gives no hint, and never repeats the model. The step escalates to its
-    next model, or else waits for review. A classifier abstains on a class that it has not learned.
+    It needs the extra `encoder`. On a cluster, so does the node of each verifier actor. Concurrent
+    verdicts are computed together, outside the event loop. `VLLMVerifier` serves the same files on
+    a GPU, with the same scores.
 
-    Example::
+    Examples:
+        First run ``agentraft verifier train --batch june --out models/teams``. At a threshold of
+        0.5, the classifier rejects an output if it finds another class more probable. Here the
+        step's model answers "billing", so the run waits for review.
 
-        sort = llm("Classify: {text}", output=Intent, model=["openai:small", "openai:large"])
-        step = Step("sort", sort, verifier=TrainedVerifier("models/intents"))
+        >>> from typing import Literal
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> from agentraft_ray.verifier import TrainedVerifier
+        >>> Team = Literal["billing", "delivery", "login"]
+        >>> sort = llm("Choose the team: {text}", output=Team, model="openai:gpt-6-luna")
+        >>> verifier = TrainedVerifier("models/teams", pass_threshold=0.5)
+        >>> step = Step("sort", sort, verifier=verifier)
+        >>> wrap(step).run_sync(Task("Sort it", {"text": "The courier lost my parcel."})).status
+        'waiting'
 
     Args:
         model: The model's folder, Hugging Face id or object store URL.

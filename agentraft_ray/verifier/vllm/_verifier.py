@@ -17,18 +17,32 @@ __all__ = ["VLLMVerifier"]
 
 
 class VLLMVerifier(ModelVerifier):
-    """A verifier that scores each output with a model on vLLM's server.
+    """A verifier that scores each output with a self-hosted model on vLLM.
 
-    The model gives a probability for each error class and for a pass. If the latter is below
-    `pass_threshold`, the output is rejected with the most probable class. Without `base_url`,
-    AgentRaft runs ``vllm serve``: as a child of this process, or in Ray Serve on a cluster.
-    Verifiers with the same model and options share a server, and so do LoRA adapters of one base
-    model.
+    AgentRaft starts ``vllm serve`` for you: as a child of this process, or in Ray Serve on a
+    cluster. To use a server that you run, pass `base_url`. Verifiers with the same model and
+    options share a server, and so do LoRA adapters of one base model.
 
-    It serves the models of ``agentraft verifier train``, other classifiers and instruct models.
+    The model gives a probability for a pass and for each error type. If the probability of a pass
+    is below `pass_threshold`, the output is rejected with the most probable error type. If the
+    sources exceed the model's context, the model sees the passages that best match the output, and
+    the verdict's evidence says so.
+
+    You can use the models of ``agentraft verifier train``, other classifiers and instruct models.
     MiniCheck, Granite Guardian 3 and Llama Guard are recognized by name and get their own prompts.
-    If the sources exceed the model's context, the model sees the passages that best match the
-    output, and the verdict's evidence says so. For a trained classifier, see `TrainedVerifier`.
+    `TrainedVerifier` describes the verdicts of a trained classifier.
+
+    Examples:
+        The folder `models/judge` contains an instruct model, which gets half of a GPU.
+
+        >>> from agentraft_ray import Step, Task, llm, wrap
+        >>> from agentraft_ray.verifier import VLLMVerifier
+        >>> judge = VLLMVerifier("models/judge", rubric="Never promise a refund.", gpus=0.5)
+        >>> reply = llm("Answer this customer: {mail}", model="openai:gpt-6-luna")
+        >>> task = Task("Answer the mail", {"mail": "My parcel is late."})
+        >>> wrap(Step("reply", reply, verifier=judge)).run_sync(task).output
+        'We are sorry, and will ask the courier.'
+        >>> judge.close()  # Stop the server now, instead of when the program exits.
 
     Args:
         model: The folder, Hugging Face id or object store URL of a model or LoRA adapter.

@@ -65,7 +65,7 @@ async def test_rejected_output_is_exported_only_with_keep_rejected(kept: bool, s
     for name in ("one", "two"):
         assert (await coordinator.run(Task("Where", id=name))).success
     found = await cases_in(store)
-    assert found.count((wrong, "HALLUCINATION", "log:rejected")) == 2 * kept
+    assert found.count((wrong, "HALLUCINATION", "log:rejected")) == (2 if kept else 0)
     assert found.count((right, "NONE", "log:committed")) == 2
 
 

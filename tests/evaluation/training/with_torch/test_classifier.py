@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 import shutil
 import threading
 from pathlib import Path
@@ -12,12 +13,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, StepContext, Task, Vote, wrap
+from agentraft_ray import Step, StepContext, Task, Vote, llm, wrap
+from agentraft_ray._cli.main import main as agentraft
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, measure_verifier, train_verifier
 from agentraft_ray.taxonomy import score_of
+from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from agentraft_ray.verifier import LabelledCase, TrainedVerifier
 from benchmarks.__main__ import main as benchmarks
+from tests.docs.docstrings import examples_of, hosted_models, run_example, typed
+from tests.docs.test_readme import README, TRAINED
 from tests.evaluation.training.tickets import (
     Team,
     guess,
@@ -50,6 +55,44 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     file = write_lines(folder / "rows.jsonl", tickets(120, labelled=90))
     assert asyncio.run(train_verifier(folder / "model", files=file)).address
     return folder / "model"
+
+
+def test_readme_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "store"))
+    Path("tickets.csv").write_text("\n".join(["text", *map(text, range(60))]))
+    calls = []
+
+    def reply(request: ProviderRequest) -> Reply:
+        calls.append(number := number_in(request.body["messages"][-1]["content"]))
+        return typed(guess(number))
+
+    prompt = llm("Choose the team: {text}", output=Team, model="openai:small")
+    with hosted_models(reply), wrap(Step("sort", prompt), store="embedded") as shop:
+        batch = shop.batch("tickets.csv", name="june")
+        batch.run()
+        (command,) = re.findall(r"`agentraft (verifier train .*?)`", README.read_text())
+        with pytest.raises(SystemExit, match=r"^0$"):
+            agentraft(command.split())
+        exec(TRAINED, {"Step": Step, "wrap": wrap, "sort": prompt})
+        doubted = batch.rows(status="waiting", with_inputs=True)
+    numbers = [number_in(row.inputs["text"]) for row in doubted]
+    assert numbers
+    assert all(guess(number) != truth(number) for number in numbers)
+    assert len(calls) == 60
+
+
+def test_docstring_example(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(model, "models/teams")
+    with hosted_models(lambda _: typed("billing")):
+        run_example(*examples_of(TrainedVerifier))
+    # The run waits because of the wrong class. With the right class, it succeeds.
+    with (
+        hosted_models(lambda _: typed("delivery")),
+        pytest.raises(AssertionError, match="succeeded"),
+    ):
+        run_example(*examples_of(TrainedVerifier))
 
 
 async def test_audit_and_verifier_repeat_the_report_of_training(tmp_path: Path) -> None:
