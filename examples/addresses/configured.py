@@ -1,7 +1,7 @@
 """The pipeline of each batch, which the cluster and `agentraft review` import.
 
-The models of a batch are saved beside the store, so that a review needs no variables. A review calls
-none of these models. It stores the decisions, and the next run of the job applies them.
+The models of a batch are saved beside the store, so that a review needs no variables. A review
+calls none of these models. It stores the decisions, and the next run of the job applies them.
 """
 
 from pathlib import Path
