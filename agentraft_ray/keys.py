@@ -69,8 +69,9 @@ _MAX_VALUE_BYTES = 16 * 1024 * 1024
 def text(output: str, _task: Task | None = None) -> str | None:
     """Return text without differences in case, spacing and a final period, or None if it is blank.
 
-    >>> text("  New   York. ") == text("NEW YORK")
-    True
+    Examples:
+        >>> text("  New   York. ") == text("NEW YORK")
+        True
     """
     words = unicodedata.normalize("NFC", _require_text(output, "text").casefold()).split()
     return " ".join(words).removesuffix(".") or None
@@ -82,10 +83,11 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
     Currencies and other words are ignored, so request the unit as a field of its own. Return None
     for a text with no number, several numbers, a formula, or a qualifier such as "not" or "over".
 
-    >>> number("It costs $1,200.50.") == number(1200.5), number("75 %") == number("3/4")
-    (True, True)
-    >>> number("3 or 4") is None
-    True
+    Examples:
+        >>> number("It costs $1,200.50.") == number(1200.5), number("75 %") == number("3/4")
+        (True, True)
+        >>> number("3 or 4") is None
+        True
     """
     is_number = isinstance(output, int | float | Decimal | Fraction)
     written = " ".join((str(output) if is_number else _require_text(output, "number")).split())
@@ -125,9 +127,10 @@ def fields(*names: str, **keys: Key | None) -> Key:
     Raises:
         InvalidPipeline: No field is named, or an argument is invalid.
 
-    >>> key = fields(total=number, why=None)
-    >>> key({"total": "$5", "why": "It says so."}, None) == key({"total": 5, "why": "2 + 3"}, None)
-    True
+    Examples:
+        >>> key = fields(total=number, why=None)
+        >>> key({"total": "$5", "why": "Printed"}, None) == key({"total": 5, "why": "2 + 3"}, None)
+        True
     """
     is_valid = all(isinstance(name, str) for name in names) and all(
         key is None or (callable(key) and not is_async(key)) for key in keys.values()

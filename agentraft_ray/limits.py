@@ -338,8 +338,9 @@ class Price:
         search: The price of 1,000 web or file searches that the provider runs. Without it, the
             cost of a call that searches is unknown.
 
-    >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
-    1.5
+    Examples:
+        >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
+        1.5
     """
 
     input: float

@@ -267,9 +267,10 @@ class RunResult:
     def to_dict(self) -> dict[str, Any]:
         r"""Return the result as a JSON-compatible dict, including every committed output.
 
-        >>> import json
-        >>> json.dumps(RunResult("tides", True, output=b"\x00").to_dict()["output"])
-        '{"base64": "AA=="}'
+        Examples:
+            >>> import json
+            >>> json.dumps(RunResult("tides", True, output=b"\x00").to_dict()["output"])
+            '{"base64": "AA=="}'
         """
         return {
             "run_id": self.run_id,

@@ -602,8 +602,9 @@ def score_of(verdict: VerificationResult) -> float:
     The score is 1 for an objective rejection (`is_fact`), a fault, and an abstention that has
     neither number.
 
-    >>> score_of(VerificationResult.ok(confidence=0.75))
-    0.25
+    Examples:
+        >>> score_of(VerificationResult.ok(confidence=0.75))
+        0.25
     """
     if verdict.kind is VerdictKind.FAULT or (verdict.is_fact and not verdict.passed):
         return MAX_SCORE

@@ -53,8 +53,9 @@ class Proportion:
             the same request, are correlated, so the interval conservatively uses this number as its
             sample size.
 
-    >>> Proportion(8, 10)
-    8/10 = 80.0% (44.4 to 97.5)
+    Examples:
+        >>> Proportion(8, 10)
+        8/10 = 80.0% (44.4 to 97.5)
     """
 
     count: int

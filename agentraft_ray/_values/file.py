@@ -49,8 +49,9 @@ class File:
     Raises:
         InvalidConfig: The URL has another scheme, credentials or a query.
 
-    >>> File(b"Total: 12.50").media_type
-    'text/plain'
+    Examples:
+        >>> File(b"Total: 12.50").media_type
+        'text/plain'
     """
 
     _pages: range | None = None

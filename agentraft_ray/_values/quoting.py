@@ -109,8 +109,9 @@ def evidence_line(problem: str, quoted_value: str) -> str:
 def offending_values(evidence: Iterable[str]) -> list[str]:
     """Return the parts of the output that a verdict's evidence names, for highlighting.
 
-    >>> offending_values(['number at line 2: "9,876"', "window 1 of 2"])
-    ['9,876']
+    Examples:
+        >>> offending_values(['number at line 2: "9,876"', "window 1 of 2"])
+        ['9,876']
     """
     values = []
     for line in evidence:

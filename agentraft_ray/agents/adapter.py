@@ -42,8 +42,9 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
 
     Tools call this function, because frameworks do not pass the context to them.
 
-    >>> async def book(hotel: str) -> str:  # a tool of the agent
-    ...     return await current_step().once(f"book {hotel}", reserve, hotel)
+    Examples:
+        >>> async def book(hotel: str) -> str:  # a tool of the agent
+        ...     return await current_step().once(f"book {hotel}", reserve, hotel)
 
     Args:
         sync: Whether the caller is a `def` tool, in which the operations of the context block and

@@ -36,9 +36,10 @@ class CircuitBreaker:
     Raises:
         InvalidConfig: `failure_threshold` is less than 1, or `cooldown_seconds` is negative.
 
-    >>> breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0)
-    >>> breaker.record_failure(); breaker.state
-    <BreakerState.HALF_OPEN: 'half_open'>
+    Examples:
+        >>> breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0)
+        >>> breaker.record_failure(); breaker.state
+        <BreakerState.HALF_OPEN: 'half_open'>
     """
 
     def __init__(

@@ -32,10 +32,11 @@ class Prompt(TypedFunction):
         placeholders: The distinct placeholders of the template and the system prompt, such as
             ``order.id``, in order.
 
-    >>> from agentraft_ray import llm
-    >>> prompt = llm("Is {order.id} in {text}?", output=bool, model="openai:MODEL")
-    >>> prompt.placeholders
-    ('order.id', 'text')
+    Examples:
+        >>> from agentraft_ray import llm
+        >>> prompt = llm("Is {order.id} in {text}?", output=bool, model="openai:MODEL")
+        >>> prompt.placeholders
+        ('order.id', 'text')
     """
 
     template: str | None

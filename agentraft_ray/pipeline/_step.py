@@ -451,10 +451,11 @@ def step(name: Any = None, **options: Unpack[StepOptions]) -> Any:
         name: The name of the step. Defaults to the function's name.
         **options: The other fields of `Step`.
 
-    >>> @step(goal="Say hello")
-    ... def greet(ctx): return "Hello."
-    >>> greet.name, greet.goal
-    ('greet', 'Say hello')
+    Examples:
+        >>> @step(goal="Say hello")
+        ... def greet(ctx): return "Hello."
+        >>> greet.name, greet.goal
+        ('greet', 'Say hello')
     """
     if callable(name):
         return Step(function_name(name), name, **options)

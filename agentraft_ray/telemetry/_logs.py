@@ -31,9 +31,10 @@ class JsonFormatter(logging.Formatter):
     Args:
         fields: Constant fields to add to every line.
 
-    >>> record = logging.makeLogRecord({"msg": "run is waiting", "run_id": "r1"})
-    >>> json.loads(JsonFormatter(fields={"service": "audit"}).format(record))["run_id"]
-    'r1'
+    Examples:
+        >>> record = logging.makeLogRecord({"msg": "run is waiting", "run_id": "r1"})
+        >>> json.loads(JsonFormatter(fields={"service": "audit"}).format(record))["run_id"]
+        'r1'
     """
 
     def __init__(self, *, fields: Mapping[str, Any] | None = None) -> None:

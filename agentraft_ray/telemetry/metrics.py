@@ -433,14 +433,16 @@ def collect(meter: Meter | None = None) -> Meter:
 
     Coordinators that were created before this call do not report metrics.
 
-    >>> meter = collect()
-    >>> from agentraft_ray import Pipeline, Step, Task, wrap
-    >>> pipeline = Pipeline([Step("greet", lambda ctx: "Hello.")], "letters")
-    >>> wrap(pipeline, store="memory").run_sync(Task("world")).success
-    True
-    >>> 'agentraft_steps_committed_total{pipeline="letters",step="greet"} 1' in meter.text()
-    True
-    >>> stop_collecting()
+    Examples:
+        >>> from agentraft_ray.telemetry.metrics import collect
+        >>> meter = collect()
+        >>> from agentraft_ray import Pipeline, Step, Task, wrap
+        >>> pipeline = Pipeline([Step("greet", lambda ctx: "Hello.")], "letters")
+        >>> wrap(pipeline, store="memory").run_sync(Task("world")).success
+        True
+        >>> 'agentraft_steps_committed_total{pipeline="letters",step="greet"} 1' in meter.text()
+        True
+        >>> stop_collecting()
     """
     global _meter  # noqa: PLW0603 - metrics are process-wide, like logging
     if _meter is None:

@@ -103,10 +103,11 @@ ACCUSER: Final = "agentraft.accuser"
 def provider_and_model(verifier: str) -> tuple[str, str] | None:
     """Return the GenAI provider and model names in a verifier's name, or None.
 
-    >>> provider_and_model("llm-bedrock:vendor.small-v1:0")
-    ('aws.bedrock', 'vendor.small-v1:0')
-    >>> provider_and_model("review:llm-openai:mini")  # The deciding verifier is named last.
-    ('openai', 'mini')
+    Examples:
+        >>> provider_and_model("llm-bedrock:vendor.small-v1:0")
+        ('aws.bedrock', 'vendor.small-v1:0')
+        >>> provider_and_model("review:llm-openai:mini")  # The deciding verifier is named last.
+        ('openai', 'mini')
     """
     found = _MODEL.fullmatch(verifier)
     return None if found is None else (_PROVIDERS.get(found[1], found[1]), found[2])

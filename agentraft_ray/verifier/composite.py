@@ -337,9 +337,10 @@ class AllOf(QuorumVerifier):
     (`Verifier.is_judge`) follow one at a time while every verdict is a pass. The remaining judges
     run only before a human sees the output.
 
-    >>> from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
-    >>> AllOf(RulesVerifier(), GroundingVerifier()).name
-    'all-of'
+    Examples:
+        >>> from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
+        >>> AllOf(RulesVerifier(), GroundingVerifier()).name
+        'all-of'
     """
 
     def __init__(self, *verifiers: VerifierLike, name: str = "all-of") -> None:

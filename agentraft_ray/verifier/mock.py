@@ -29,7 +29,8 @@ class MockVerifier(Verifier):
     Raises:
         InvalidConfig: The script contains a value that is not a verdict.
 
-    >>> drifts_once = MockVerifier({"draft": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
+    Examples:
+        >>> drifts_once = MockVerifier({"draft": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     """
 
     def __init__(

@@ -478,10 +478,11 @@ class RulesVerifier(Verifier):
     Raises:
         InvalidConfig: The length limits are negative or contradict each other.
 
-    >>> import asyncio; from agentraft_ray import Step, Task
-    >>> request = VerifyInput(Task("greet"), Step("a", print), "ValueError: no name")
-    >>> asyncio.run(RulesVerifier().verify(request)).error_type.value
-    'INCOMPLETE'
+    Examples:
+        >>> import asyncio; from agentraft_ray import Step, Task
+        >>> request = VerifyInput(Task("greet"), Step("a", print), "ValueError: no name")
+        >>> asyncio.run(RulesVerifier().verify(request)).error_type.value
+        'INCOMPLETE'
     """
 
     def __init__(

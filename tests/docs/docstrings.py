@@ -1,6 +1,7 @@
 """Runs the examples in docstrings.
 
-A section `Examples:` is meant to be copied, so it runs without the names of its module.
+An example that imports from the package is meant to be copied, so it runs as a script would,
+without the names of its module.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def examples_of(value: object) -> list[doctest.DocTest]:
 def run_example(test: doctest.DocTest) -> None:
     """Run the example of one docstring, and check its output."""
     script = ModuleType("__main__")
-    if "Examples:" in str(test.docstring):
+    if ">>> from agentraft_ray import" in str(test.docstring):
         test.globs = vars(script)
     report: list[str] = []
     flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE | doctest.FAIL_FAST
