@@ -434,7 +434,7 @@ def collect(meter: Meter | None = None) -> Meter:
     Coordinators that were created before this call do not report metrics.
 
     Examples:
-        >>> from agentraft_ray.telemetry.metrics import collect
+        >>> from agentraft_ray.telemetry.metrics import collect, stop_collecting
         >>> meter = collect()
         >>> from agentraft_ray import Pipeline, Step, Task, wrap
         >>> pipeline = Pipeline([Step("greet", lambda ctx: "Hello.")], "letters")
