@@ -193,7 +193,7 @@ class ArchiveSchedule:
             self._backoff_s = 0.0
         finally:
             self._task = None
-        if self._is_active():
+        if self._is_active() and not loop.is_closed():
             self._arm(loop)
         elif self._loop is loop:
             self._loop = None

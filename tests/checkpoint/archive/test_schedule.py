@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -15,7 +17,7 @@ from click.testing import CliRunner
 from agentraft_ray import Limits, RedisCheckpointStore, wrap
 from agentraft_ray._cli.main import cli
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
-from agentraft_ray.checkpoint.redis._archive_schedule import Backlog
+from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule, Backlog
 from agentraft_ray.checkpoint.redis._archived_runs import archive_settings
 from agentraft_ray.checkpoint.redis._archiver import Archiver
 from agentraft_ray.client import Client
@@ -242,3 +244,25 @@ def test_short_script_leaves_archiving_to_cli(tmp_path: Path) -> None:
         cli, ["doctor", "--all-runs", "--directory", str(tmp_path)], standalone_mode=False
     )
     assert (audit.return_value, "1 archived run NOT FOUND" in audit.stdout) == (1, True)
+
+
+def test_check_of_an_unclosed_store_ends_with_its_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, checks = asyncio.new_event_loop(), []
+
+    async def sweep(_: ArchiveSchedule) -> None:
+        checks.append(asyncio.current_task())
+        loop.stop()
+        try:
+            await loop.create_future()
+        finally:
+            loop.call_soon(print)  # Closing a connection needs the loop too.
+
+    monkeypatch.setattr(ArchiveSchedule, "_sweep_if_due", sweep)
+    settings = archive_settings("s3://runs", None, Limits())
+    schedule = ArchiveSchedule(*[mock.Mock()] * 5, settings, 60, mock.AsyncMock())
+    loop.call_soon(schedule.keep_active)
+    loop.run_forever()
+    loop.close()
+    checks.pop().get_coro().close()  # The garbage collector does this.
+    gc.collect()
+    assert schedule._loop is None
