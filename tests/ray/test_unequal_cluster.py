@@ -92,6 +92,8 @@ def test_batch_waits_for_the_replacement_of_its_gpu_node(
     unequal: UnequalCluster, cluster: Cluster, rejecting: Callable, tmp_path: Path
 ) -> None:
     verifier, control = rejecting("apple", scaling=Scaling(min_replicas=1)), tmp_path / "apple"
+    # On a busy machine, an actor's first request takes longer than the short limits allow.
+    assert wrap(ECHO, verifier=verifier, cluster=cluster).run_sync(Task("plum")).success
     coordinator = wrap(ECHO, verifier=verifier, limits=SHORT, cluster=cluster)
     batch = coordinator.batch([{"goal": f"pear {n}"} for n in range(12)], name="pears")
     (control / "hold").touch()
