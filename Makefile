@@ -16,7 +16,7 @@ CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 # Plugins are loaded by name, because pytest recompiles every package that it autoloads one from.
 # Native tracebacks avoid ast.parse, which can raise SystemError in Python 3.11 beside Ray's threads.
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
-	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native)
+	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native --durations=30)
 TIER = $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
