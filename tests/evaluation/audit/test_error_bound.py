@@ -162,13 +162,21 @@ async def misread(ctx: StepContext) -> dict[str, Any]:
     return {"why": ctx.voter} | {name: int(rng.random() < 0.2) for name in "wxyz"}
 
 
+async def misread_one_field(ctx: StepContext) -> dict[str, Any]:
+    """Each voter changes another field, so the merged output equals none of the samples."""
+    number, wrong = ctx.task.inputs["n"], dict(zip("abcd", "wxyz", strict=True)).get(ctx.voter)
+    fields = {"w": number % 2, "x": number // 2 % 2, "y": 0, "z": 0}
+    return {"why": ctx.voter} | {name: 2 if name == wrong else it for name, it in fields.items()}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("voters", "margin"), SHAPES[:2])
-async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> None:
+@pytest.mark.parametrize(
+    ("read", "voters", "margin"),
+    [(misread, *SHAPES[0]), (misread, *SHAPES[1]), (misread_one_field, *SHAPES[1])],
+)
+async def test_audit_replays_votes_by_field(read: Any, voters: Any, margin: int | None) -> None:
     vote = Vote(voters, margin=margin, key=keys.fields(why=None))
-    step = Step(
-        "read", misread, vote=vote, verifier=CallableVerifier(lambda it: not it.output["w"])
-    )
+    step = Step("read", read, vote=vote, verifier=CallableVerifier(lambda it: it.output["w"] != 1))
     async with audited(range(30), step) as (coordinator, audit):
         await audit.draw(coordinator, compare=lambda output, _: not output["x"], thresholds=())
         outcomes, report = await audit.outcomes(), await audit.calibrate(0.8)
@@ -177,7 +185,7 @@ async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> 
         stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
         async with coordinator_for(under(step, bound_for(step, stages))) as coordinator:
             real = [await coordinator.run(Task("Count", {"n": n})) for n in range(30)]
-        expected = [(one.success, one.success and one.output["x"] == 1) for one in real]
+        expected = [(one.success, one.success and one.output["x"] != 0) for one in real]
         assert sorted(one[:2] for one in replayed) == sorted(expected), stages
 
 

@@ -15,7 +15,7 @@ from agentraft_ray import Coordinator, Step, Task, Vote, llm, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.dataset import grouped, read_outputs, usable
-from agentraft_ray.evaluation._training.stored_labels import BatchSample
+from agentraft_ray.evaluation._training.stored_labels import BatchSample, reviewed_outputs
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources
@@ -48,6 +48,21 @@ def test_decisions_train_a_verifier(tmp_path: Path) -> None:
     assert (len(training), len({output.group for output in training})) == (10, 5)
     labels = {(output.case.request.output, output.case.is_right) for output in training}
     assert labels == {(WRONG, False), (RIGHT, True)}
+
+
+async def test_reviews_of_runs_and_batches_are_read_without_a_source() -> None:
+    async with coordinator_of(*STEPS) as shop:
+        await decide(shop, "r")
+        rows = [{"parcel": "7", "tracking": "The parcel is in Oslo."}]
+        batch = shop.batch(rows, name="parcels", id_column="parcel", goal="Reply").aio
+        await batch.run()
+        [row] = await batch.rows()
+        await shop.client.accept(row.run_id, "reply", RIGHT)
+        await batch.run()
+        outputs = usable(await reviewed_outputs(shop.client))
+    found = {(it.id_column, it.case.request.output, it.case.is_right) for it in outputs}
+    labels = [(WRONG, False), (RIGHT, True)]
+    assert found == {(column, *label) for column in (None, "parcel") for label in labels}
 
 
 async def test_forks_do_not_repeat_copied_cases() -> None:

@@ -1,0 +1,28 @@
+"""A child run that has acted must not act again after its log is lost."""
+
+from __future__ import annotations
+
+import pytest
+
+from agentraft_ray import Step, StepContext
+from tests.worker.helpers import TASK, coordinator_for
+
+
+@pytest.mark.parametrize(("forked", "succeeds"), [("read", True), ("settle", False)])
+async def test_fork_does_not_pay_again(forked: str, succeeds: bool) -> None:
+    payers: list[str] = []
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.once("pay", lambda: payers.append(ctx.run_id))
+        return "paid"
+
+    async def settle(ctx: StepContext) -> str:
+        return await ctx.run(Step("pay", pay), {"amount": ctx.outputs["read"]})
+
+    async with coordinator_for(Step("read", lambda _: 100), settle) as coordinator:
+        assert (await coordinator.run(TASK)).success
+        [child] = payers
+        await coordinator.client.store.delete_run(child)
+        result = await coordinator.resume(await coordinator.fork(TASK.id, forked))
+    assert (result.success, payers) == (succeeds, [child])
+    assert succeeds or child in str(result.error)
