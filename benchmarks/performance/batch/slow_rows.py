@@ -6,6 +6,7 @@ Run as a program, this module is the probe of one version of the library.
 from __future__ import annotations
 
 import asyncio
+import logging
 import tempfile
 import time
 from pathlib import Path
@@ -95,6 +96,7 @@ def _measure(coordinator: Coordinator, folder: Path, request: _Request) -> Elaps
 
 
 def _on_new_cluster(request: _Request) -> Elapsed:
+    logging.getLogger("ray.data").setLevel(logging.WARNING)  # Its progress would bury the table.
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
         Cluster.launch(directory=Path(folder, "store"), log_to_driver=False) as cluster,
