@@ -33,7 +33,7 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ][\d:.,+ -]+(Z|UTC)?)?")
 
 
 def _is_finished(entry: Entry) -> bool:
-    """Return True if a row has work to lose. Correcting the failed rows is no risk."""
+    """Return True if a row has a result or is waiting for review."""
     return entry.result is not None or entry.is_in_review
 
 
@@ -52,7 +52,7 @@ async def spread_rows(table: BatchTable, size: int) -> list[Entry]:
 
 
 class _Sample:
-    """Some finished rows, which are looked for among the new rows.
+    """A sample of finished rows to compare with the new rows.
 
     A row has returned if a new row equals it in all identifying columns. Those are the columns that
     hold no times, and have more than a handful of distinct values.
