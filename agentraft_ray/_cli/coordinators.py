@@ -19,14 +19,15 @@ from agentraft_ray.cluster._pipeline_references import keep, load_pipeline, pipe
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._wrap import coordinator_of
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.serve.settings import ServeSettings
 
 if TYPE_CHECKING:
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster import Cluster
 
-__all__ = ["as_ctrl_c", "cluster_of", "in_process", "resolve_pipeline"]
+__all__ = ["as_ctrl_c", "check_recorded_pipeline", "cluster_of", "in_process", "resolve_pipeline"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -150,6 +151,17 @@ def as_ctrl_c(number: signal.Signals) -> Iterator[None]:
         yield
     finally:
         signal.signal(number, previous)
+
+
+async def check_recorded_pipeline(client: Client, run_id: str) -> None:
+    """Raise FingerprintMismatch if a fork of this run could not run without --pipeline."""
+    found = await pipeline_of_run(client.logs, run_id, _configured_pipelines())
+    if found.plan.fingerprint != (await client.logs.admitted_plan(run_id)).fingerprint:
+        raise FingerprintMismatch(
+            f"The pipeline of run {run_id} has changed. To use its current code, pass "
+            "--pipeline package.module:attribute.",
+            run_id=run_id,
+        )
 
 
 def _configured_pipelines() -> Iterator[CompiledPipeline]:

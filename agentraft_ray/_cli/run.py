@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
+from agentraft_ray._cli.coordinators import (
+    as_ctrl_c,
+    check_recorded_pipeline,
+    cluster_of,
+    in_process,
+    resolve_pipeline,
+)
 from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
@@ -248,6 +254,8 @@ def retry(
     definition = resolve_pipeline(pipeline, verifier, RunOptions(given))
 
     async def fork(client: Client, step: str) -> str:
+        if not pipeline:  # A copy that cannot run would stay open forever.
+            await check_recorded_pipeline(client, check_run_id(run_id))
         plan = await _current_plan(client, definition) if pipeline else None
         return await client.fork(
             run_id,

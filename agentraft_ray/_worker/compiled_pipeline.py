@@ -257,7 +257,7 @@ class CompiledPipeline:
         steps = self.pipeline.block
         is_stated = any(step.is_prompt or step.children for step in steps)
         return reads_goal(self.pipeline) or any(
-            not (is_stated or step.goal) and verifier.uses_model(step.criticality)
+            not (is_stated or step.goal) and verifier._may_read_goal(step.criticality)
             for step, verifier in zip(steps, self.verifiers, strict=True)
         )
 

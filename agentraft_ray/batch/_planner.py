@@ -226,7 +226,9 @@ class Planner:
 
     def note_unreadable(self, error: Exception) -> None:
         """Note that the reference cannot be read, so that any row may have changed."""
-        self._has_reference, self._unreadable = True, type(error).__name__
+        self._has_reference = True
+        is_explained = isinstance(error, InvalidConfig)
+        self._unreadable = f"{error!s:.700}" if is_explained else type(error).__name__
 
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""

@@ -10,6 +10,7 @@ from typing import Any
 from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Criticality
 from agentraft_ray.pipeline._step import function_name
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier._combined import CombinedVerifier
@@ -40,6 +41,9 @@ class FunctionCheck(CallableVerifier):
         self.parameters.check(
             {"a built-in value": _BUILT_IN, "an input": inputs, "an earlier step": steps}
         )
+
+    def _may_read_goal(self, criticality: Criticality) -> bool:
+        return not {"goal", "task", "request"}.isdisjoint(self.parameters.names)
 
     async def _answer(self, request: VerifyInput) -> Any:
         timeout_s = None if request.deadline_s is None else _TIME_SHARE * request.deadline_s

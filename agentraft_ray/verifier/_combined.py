@@ -42,6 +42,9 @@ class CombinedVerifier(Verifier):
         """Return whether steps of this criticality need more than fixed rules."""
         return any(part.uses_model(criticality) for part in self._parts_for(criticality))
 
+    def _may_read_goal(self, criticality: Criticality) -> bool:
+        return any(part._may_read_goal(criticality) for part in self._parts_for(criticality))
+
     @settable
     def is_judge(self) -> bool:
         """Whether a model gives the verdicts of any member."""

@@ -667,6 +667,10 @@ class Verifier(ABC):
         """
         return True
 
+    def _may_read_goal(self, criticality: Criticality) -> bool:
+        """Return False if the verdicts are known to need no goal."""
+        return self.uses_model(criticality)
+
 
 _MAX_REASON_CHARS = 500
 _MIN_RECORDED_S = 0.001

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, LLMVerifier, Pipeline, Step, Task, llm, wrap
 from agentraft_ray._engine.definitions import importable_part
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, PlanRejected
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
 GREET = Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")
@@ -44,6 +45,29 @@ async def test_plain_function_needs_no_goal() -> None:
         Step("copy", lambda ctx: ctx.task.inputs["text"]), store="memory"
     ) as coordinator:
         assert (await coordinator.batch(ROWS, name="copies").aio.run()).succeeded == 2
+
+
+async def test_check_is_added_to_a_batch_without_a_goal() -> None:
+    store, step = InMemoryCheckpointStore(), Step("copy", lambda ctx: ctx.task.inputs["text"])
+    async with wrap(step, store=store) as coordinator:
+        await coordinator.batch(ROWS[:1], name="copies").aio.run()
+    checked = Step("copy", step.fn, verifier=[lambda output, text: output != text])
+    async with wrap(checked, store=store) as coordinator:
+        batch = coordinator.batch(ROWS[:1], name="copies").aio
+        assert (await batch.retry(stale=True, on_reject="review")).waiting == 1
+
+
+async def test_judge_of_a_finished_batch_explains_the_missing_goal(tmp_path: Path) -> None:
+    (path := tmp_path / "in.csv").write_text("text\nBremen\n")
+    store, step = InMemoryCheckpointStore(), Step("copy", lambda ctx: ctx.task.inputs["text"])
+    async with wrap(step, store=store) as coordinator:
+        await coordinator.batch(path, name="copies").aio.run()
+    judged = Step("copy", step.fn, verifier=LLMVerifier.openai())
+    async with wrap(judged, store=store) as coordinator:
+        with pytest.raises(PlanRejected, match="must have a column 'goal'"):
+            await coordinator.batch(name="copies").aio.retry(stale=True)
+        batch = coordinator.batch(path, name="copies", goal="Answer the prompt for this row.").aio
+        assert (await batch.plan("retry", stale=True)).checked == 1
 
 
 @dataclass

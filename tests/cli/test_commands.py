@@ -408,6 +408,9 @@ def test_script_pipeline_without_import_path_must_be_named(
             check=True,
         )
     assert "[serve.pipelines]" in agentraft("resume", "scripted", code=1).err
+    forking = agentraft("retry", "scripted", "--step", "draft", "--id", "orphan", code=1)
+    assert "--pipeline" in forking.err
+    assert "orphan" not in agentraft("show").out
     agentraft("cancel", "moved")
     agentraft("retry", "moved", "--pipeline", "own:own", code=3)
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"away": "no_such:module", "own": "own:own"}')

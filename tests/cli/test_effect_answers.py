@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -69,6 +70,16 @@ def test_answer_names_one_of_several_effects(agentraft: Command, project: Path) 
     agentraft("review", "copy", "answer", "continue")  # The invoice's payment stands.
     assert agentraft("resume", "copy").out == "R-3\n"
     assert (project / "bank-2").read_text().split() == ["2.50", "1000.00", "100.00", "2.50"]
+
+
+def test_fork_of_an_edited_pipeline_leaves_no_copy(agentraft: Command, project: Path) -> None:
+    (project / "edited.py").write_text(SOURCE)
+    agentraft("run", "edited:unchecked", "--goal", "bank-4", "--id", "paid-4")
+    (project / "edited.py").write_text(SOURCE.replace("[read, pay]", "[read, pay, book]"))
+    sys.modules.pop("edited", None)
+    forking = agentraft("retry", "paid-4", "--step", "read", "--id", "orphan", code=1)
+    assert "--pipeline" in forking.err
+    assert "orphan" not in agentraft("show").out
 
 
 def test_batch_retry_marks_the_effect_of_a_row(agentraft: Command, project: Path) -> None:

@@ -141,6 +141,8 @@ def _suggest_classifier(
         print(f"To train a classifier instead, pass one of {', '.join(steps)} as --step.")
     elif _has_classes(outputs):
         print("If these outputs are classes, pass --method classifier, which finds more errors.")
+    elif not outputs:
+        print("If the step returns a class, pass --method classifier, which needs no labels.")
 
 
 def training_data(sources: TrainingSources, settings: Settings) -> ClassData | OutputData:

@@ -42,6 +42,7 @@ __all__ = [
     "Doubt",
     "fold_of",
     "named_values",
+    "read_config",
 ]
 
 CLASSIFIER_CONFIG = "classifier/config.json"
@@ -66,6 +67,11 @@ MEAN_POOLING = {
     ],
     "1_Pooling/config.json": {"pooling_mode_mean_tokens": True},
 }
+
+
+def read_config(version: ModelVersion) -> ClassifierConfig:
+    """Read the settings of a saved classifier, which requires no extra."""
+    return msgspec.convert(version.json(CLASSIFIER_CONFIG), ClassifierConfig)
 
 
 def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
@@ -157,7 +163,7 @@ class Classifier:
         with importing_extra("A trained verifier", "vllm-client"):
             import safetensors.numpy  # noqa: PLC0415 - optional dependency
 
-        config = msgspec.convert(version.json(CLASSIFIER_CONFIG), ClassifierConfig)
+        config = read_config(version)
         return cls(config, **safetensors.numpy.load(version.read(CLASSIFIER_LAYERS)))
 
     def save(self, folder: Path) -> None:

@@ -14,6 +14,7 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.classes import class_of
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
+from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
     MAX_SCORE,
     Cost,
@@ -40,7 +41,7 @@ from agentraft_ray.verifier.base import (
     time_limit_s,
     undecided,
 )
-from agentraft_ray.verifier.vllm._classifier import Classifier, named_values
+from agentraft_ray.verifier.vllm._classifier import Classifier, named_values, read_config
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD, ModelFiles
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
 from agentraft_ray.verifier.vllm._served_model import ServedModel
@@ -101,6 +102,9 @@ class ModelVerifier(ThresholdVerifier):
     def is_classifier(self) -> bool:
         """Whether the model predicts the step's class from its inputs."""
         return self._settings.mode == "embed"
+
+    def _may_read_goal(self, criticality: Criticality) -> bool:
+        return not self.is_classifier or "goal" in _input_names(self._model.files)
 
     def training_rows(self) -> list[str]:
         """Read the digests of the rows that ``agentraft verifier train`` has used.
@@ -311,3 +315,9 @@ def _tokenizer_of(files: ModelFiles) -> Tokenizer:
 def _classifier_of(files: ModelFiles) -> Classifier:
     assert files.base is not None
     return Classifier.read(files.base)
+
+
+@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
+def _input_names(files: ModelFiles) -> Sequence[str]:
+    assert files.base is not None
+    return read_config(files.base).inputs.names

@@ -53,6 +53,16 @@ def sort(ctx: StepContext) -> Team:
     return guess(number_in(ctx.task.inputs["text"]))
 
 
+async def test_batch_without_labels_suggests_a_classifier(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async with wrap(Step("sort", lambda _: "billing"), store="memory") as shop:
+        await shop.batch(ROWS[:3], name="b").aio.run()
+        with pytest.raises(InvalidConfig, match="Label more rows"):
+            await data_of(shop)
+    assert "pass --method classifier" in capsys.readouterr().out
+
+
 async def test_each_kind_of_label_has_its_role(tmp_path: Path) -> None:
     lines = tickets(60)
     lines[0]["answer"] = " Billing"

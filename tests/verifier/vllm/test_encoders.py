@@ -42,9 +42,9 @@ def encoder(folder: Path, **config: Any) -> Path:
     return folder
 
 
-def classifier(folder: Path) -> Path:
+def classifier(folder: Path, name: str = "text") -> Path:
     """Save a classifier whose logits are the numbers of the words "invoice" and "parcel"."""
-    config = ClassifierConfig("", ClassInputs(("text",), ("text",)), ('"billing"', '"delivery"'))
+    config = ClassifierConfig("", ClassInputs((name,), (name,)), ('"billing"', '"delivery"'))
     layers = np.stack([np.eye(2, dtype=np.float32)] * FOLDS), np.zeros((FOLDS, 2), np.float32)
     Classifier(config, *layers).save(encoder(folder, architectures=["BertModel"]))
     return folder
@@ -103,6 +103,19 @@ async def test_cut_and_renamed_inputs_are_reported(server: Pooling, tmp_path: Pa
     assert server.batches == [[[1, *[3] * 126, 2]]]
     renamed = await verdict_on(verifier, "billing", body="invoice")
     assert (renamed.kind, "reads 'text'" in renamed.reasoning) == (VerdictKind.FAULT, True)
+
+
+async def test_classifier_needs_no_goal(server: Pooling, tmp_path: Path) -> None:
+    verifier = VLLMVerifier(classifier(tmp_path), base_url=server.url)
+    async with wrap(Step("sort", lambda _: "billing", verifier=verifier), store="memory") as job:
+        assert (await job.batch([{"text": "invoice"}], name="june").aio.run()).succeeded == 1
+
+
+async def test_classifier_of_goals_needs_a_goal(server: Pooling, tmp_path: Path) -> None:
+    verifier = VLLMVerifier(classifier(tmp_path, "goal"), base_url=server.url)
+    async with wrap(Step("sort", lambda _: "billing", verifier=verifier), store="memory") as job:
+        with pytest.raises(InvalidConfig, match="Pass goal="):
+            await job.batch([{"text": "invoice"}], name="june").aio.run()
 
 
 async def test_doubted_output_goes_to_a_human_once(server: Pooling, tmp_path: Path) -> None:
