@@ -18,7 +18,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline, pipeline_of_run
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._notify.destinations import notifications_of
-from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.coordinator._wrap import coordinator_of, warn_about_missing
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.serve.settings import ServeSettings
@@ -114,6 +114,7 @@ class _Process:
         return self._hosted(compiled, self._on_event)
 
     def _hosted(self, compiled: CompiledPipeline, on_event: EventHook | None) -> Coordinator:
+        warn_about_missing(compiled.verifiers)
         return coordinator_of(
             compiled,
             self.store,

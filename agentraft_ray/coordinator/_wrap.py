@@ -262,7 +262,7 @@ def wrap(
         settings,
         plain,
     )
-    _warn_about_missing(compiled.own_verifiers)
+    warn_about_missing(compiled.own_verifiers)
     if isinstance(store, RunStore):
         limits = _limits_with_store(limits, store)
     given_cipher = None if encryption_key is None else EncryptingCipher(encryption_key)
@@ -389,11 +389,12 @@ def _verifier_or_default(verifier: Verifier | None, pipeline: Pipeline) -> Verif
         for line in found.missing():  # Only a provider that was selected explicitly can be missing.
             raise VerifierUnavailable(line)
         return found
-    _warn_about_missing([verifier])
+    warn_about_missing([verifier])
     return verifier
 
 
-def _warn_about_missing(verifiers: Iterable[Verifier]) -> None:
+def warn_about_missing(verifiers: Iterable[Verifier]) -> None:
+    """Log each package or credential that the verifiers lack in this process."""
     for line in dict.fromkeys(line for verifier in verifiers for line in verifier.missing()):
         _log.warning("%s", line)
 

@@ -1040,3 +1040,18 @@ def test_commands_report_the_known_part_of_a_price(agentraft: Callable[..., Comm
     assert (run["cost"]["usd"], run["cost"]["usd_at_least"]) == (None, 0.25)
     assert agentraft("show", run["run_id"], "--json").document["cost"] == run["cost"]
     assert "at least $0.2500" in agentraft("show", run["run_id"]).out
+
+
+@pytest.mark.slow
+def test_missing_package_of_a_verifier_is_reported(
+    agentraft: Agentraft, project: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (project / "lacking.py").write_text("""
+from agentraft_ray import RulesVerifier, Step
+class Lacking(RulesVerifier):
+    def missing(self):
+        return ("Install the extra encoder.",)
+step = Step("sort", lambda ctx: "billing", verifier=Lacking())
+""")
+    printed = agentraft("run", "lacking:step", "--goal", "g").err
+    assert "Install the extra encoder." in printed + caplog.text
