@@ -112,3 +112,15 @@ def test_failed_run_shows_its_payment_and_retries_it(
     page.click("dialog button[type=submit]")
     await_status(threaded, "succeeded")
     assert BANK.payments == {"R-2": 1000}
+
+
+def test_link_is_followed_although_the_old_page_rewrites_its_address(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    open_inbox(page, start(serve, "failing", "failed"))
+    page.wait_for_text("Nothing needs review")
+    page.driver.execute_script(
+        "location.hash = '#/result/invoice-7'; history.replaceState(null, '', '#/review')"
+    )
+    page.wait_for_text("pay invoice")
+    assert page.driver.current_url.endswith("#/result/invoice-7")

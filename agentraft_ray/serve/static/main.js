@@ -115,5 +115,9 @@ document.addEventListener("keydown", (event) => {
 
 theme();
 await findToken();
-window.addEventListener("hashchange", () => (location.hash.startsWith("#token=") ? location.reload() : show()));
+window.addEventListener("hashchange", ({ newURL }) => {
+  history.replaceState(null, "", newURL); // The old page may have rewritten the address before this event.
+  if (location.hash.startsWith("#token=")) location.reload();
+  else show();
+});
 signIn();
