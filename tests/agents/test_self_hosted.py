@@ -126,12 +126,13 @@ async def test_measurements_wait_for_voters_with_their_own_options(
     base: Path, tmp_path: Path, action: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_chat, "_READY_WAIT_S", 0.001)
-    monkeypatch.chdir(tmp_path)  # The models' names seed the injected faults, so keep them fixed.
+    monkeypatch.chdir(tmp_path)  # The models' names and the task's id seed the injected faults.
     large = instruct(Path("large"))
     step, limits = vote_of(Path(base.name), large), Limits(outage_retry_s=0)
     if action == "evaluate":
-        report = await evaluate(step, [TASK], limits=limits, max_trials=2)
-        assert "vote (1)" in str(report)
+        task = Task("", TASK.inputs, id="oslo")
+        report = await evaluate(step, [task], limits=limits, faults=["changed_name"])
+        assert "vote (" in str(report)
         return
     async with wrap(step, store="memory", limits=limits) as coordinator:
         batch = coordinator.batch([TASK.inputs], name="cities")

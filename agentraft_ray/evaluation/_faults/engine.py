@@ -216,8 +216,9 @@ async def evaluate(
         controls: How often each task is repeated without a fault, to detect nondeterminism.
         unprotected: Whether to also run each task without verification and without a fault.
             Requires `scorer` or known answers.
-        seed: The seed of the faults' random choices. Concurrent calls of one model or tool are
-            numbered as they end, so their faults can differ between evaluations.
+        seed: The seed of the faults' random choices. They also depend on each task's id, which is
+            random for a `Task` without ``id=``. Concurrent calls of one model or tool are numbered
+            as they end, so their faults can differ between evaluations.
         repeats: The number of seeds for each fault and site, counting up from `seed`.
         max_trials: The size of a seeded sample of each task's trials. By default, all trials run.
         unverified: Whether to also measure each fault with no verifier, no guard, and the first
