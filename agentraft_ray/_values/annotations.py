@@ -32,6 +32,7 @@ __all__ = [
     "parts_of",
     "required_keys",
     "return_type",
+    "share_annotations",
     "unwrapped",
     "with_types",
 ]
@@ -67,6 +68,15 @@ def own_annotations(owner: Any) -> dict[str, Any]:
         # Annotations are evaluated on access. This format tolerates undefined names.
         return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
     return inspect.get_annotations(owner)
+
+
+def share_annotations(function: Any, wrapper: Any) -> None:
+    """Give a wrapper the annotations that were assigned to a function after its definition.
+
+    Since Python 3.14, `functools.wraps` copies only those in the source code.
+    """
+    if sys.version_info >= (3, 14):
+        wrapper.__annotate__ = lambda form: annotationlib.get_annotations(function, format=form)
 
 
 def return_type(fn: Any) -> tuple[Any, str]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from agentraft_ray._util.running_step import blocked_submitter, running_step, thread_origin
+from agentraft_ray._values.annotations import share_annotations
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
@@ -23,7 +24,9 @@ def gated(function: Callable[..., Any], declaration: object, name: str) -> Calla
     def effect(*args: Any, **kwargs: Any) -> Any:
         return _perform(declaration, name, args, kwargs)
 
-    return async_effect if inspect.iscoroutinefunction(function) else effect
+    wrapper = async_effect if inspect.iscoroutinefunction(function) else effect
+    share_annotations(function, wrapper)  # Frameworks parse a tool's arguments by them.
+    return wrapper
 
 
 def _perform(

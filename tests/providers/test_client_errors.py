@@ -8,6 +8,7 @@ import socket
 import ssl
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 
@@ -71,7 +72,11 @@ def closed_port_url() -> Iterator[str]:
 
 
 def with_urllib(url: str) -> None:
-    urllib.request.urlopen(url, timeout=WAIT_S).close()
+    try:
+        urllib.request.urlopen(url, timeout=WAIT_S).close()
+    except urllib.error.HTTPError as error:
+        error.close()  # It is also the open response.
+        raise
 
 
 def with_requests(url: str) -> None:
