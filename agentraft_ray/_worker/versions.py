@@ -35,6 +35,7 @@ from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.pipeline._prompt import Prompt
+from agentraft_ray.verifier._combined import escalates_by_score
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
@@ -148,7 +149,19 @@ def bound_digests(
             parts, policy, [*map(plan.name, plan.parents(at))]
         )
         digests["rollback_on_failure"] = short_digest(plan.policies.rollback_on_failure)
+    covered = [pipeline.block[at] for at in (position, *plan.ancestors(position))]
+    if escalates_by_score(general) or any(map(_has_scored_tiers, covered)):
+        # Up to release 0.5, only a low confidence escalated.
+        digests["AgentRaft's rule for escalating between tiers"] = "2"
     return digests | {SCORE_PART: "2"}
+
+
+def _has_scored_tiers(step: Step) -> bool:
+    if step.verifier and escalates_by_score(as_verifier(step.verifier)):
+        return True
+    return any(
+        _has_scored_tiers(inner) for child in step.children for inner in child_pipeline(child).block
+    )
 
 
 def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:

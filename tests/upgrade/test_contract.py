@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec import msgpack
 
-from agentraft_ray import RulesVerifier, Step, llm, wrap
+from agentraft_ray import Pipeline, RulesVerifier, Step, TieredVerifier, Vote, llm, wrap
+from agentraft_ray._worker import versions
 from agentraft_ray.checkpoint._batches.table import Entry, Head
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import ErrorBound
 from tests.upgrade import contract
 from tests.upgrade.v0_4 import shop
+from tests.upgrade.v0_5_bound import insurer
 
 RELEASED = Path(shop.__file__).parent
 
@@ -103,3 +106,36 @@ def test_threshold_of_an_earlier_release_is_void() -> None:
     bound = replace(ErrorBound.load(RELEASED / "bound.json"), threshold=0.1)
     with pytest.raises(InvalidConfig, match="definition of the score"):
         shop.coordinator("memory", bound)
+
+
+@pytest.mark.parametrize("place", ["step", "list", "pipeline", "ancestor", "child"])
+@pytest.mark.parametrize(
+    "lowest", [insurer.is_positive, RulesVerifier()], ids=["function", "rules"]
+)
+def test_earlier_bound_is_void_if_a_score_can_now_escalate(
+    place: str, lowest: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tiers = {place: TieredVerifier(l1=lowest, l2=insurer.is_positive)}
+    prompt = llm("Read {text}", model="openai:small")
+    child = Step("child", prompt, verifier=tiers.get("child"))
+    first = Step("first", lambda ctx: 1, verifier=tiers.get("ancestor"), children=[child])
+    own = [insurer.is_positive, tiers["list"]] if place == "list" else tiers.get("step")
+
+    def digests(bound: ErrorBound | None = None) -> dict[str, str]:
+        vote = Vote(insurer.VOTERS, calibration=bound)
+        read = Step("read", prompt, verifier=own, vote=vote)
+        general = tiers.get("pipeline", RulesVerifier())
+        coordinator = wrap(Pipeline([first, read]), verifier=general, store="memory")
+        return coordinator.compiled.bound_digests(read)
+
+    released = ErrorBound.load(Path(insurer.__file__).with_name("bound.json"))
+    with monkeypatch.context() as as_in_release:
+        as_in_release.setattr(versions, "escalates_by_score", lambda _: False, raising=False)
+        earlier = replace(released, digests=digests())
+
+    assert digests(replace(released, digests=digests()))
+    if lowest is insurer.is_positive:
+        with pytest.raises(InvalidConfig, match="have changed: AgentRaft's rule for escalating"):
+            digests(earlier)
+    else:
+        assert digests(earlier)
