@@ -69,6 +69,7 @@ __all__ = [
     "coordinator_of",
     "default_verifier",
     "pipeline_factory",
+    "warn_about_missing",
     "wrap",
 ]
 
