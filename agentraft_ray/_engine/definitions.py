@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from functools import lru_cache
 from types import ModuleType
 
 import msgspec
@@ -170,18 +171,25 @@ def application_modules(first: list[str]) -> list[str]:
     The order is `first`, the loaded modules in the same packages or outside site-packages, and the
     main program.
     """
-    packages = {name.partition(".")[0] for name in first}
+    packages = frozenset(name.partition(".")[0] for name in first)
+    found = _modules_of_application(tuple(sys.modules), packages)
+    return [*(name for name in (*first, *found) if name != "__main__"), "__main__"]
+
+
+@lru_cache(maxsize=4)  # Agent frameworks load thousands of modules.
+def _modules_of_application(loaded: tuple[str, ...], packages: frozenset[str]) -> tuple[str, ...]:
     found = []
-    for name, module in sys.modules.copy().items():
-        package = name.partition(".")[0]
+    for name in loaded:
+        module, package = sys.modules.get(name), name.partition(".")[0]
         # Attribute access would load a lazy module.
         if type(module) is not ModuleType or package in sys.stdlib_module_names:
             continue
         if package in ("sitecustomize", "usercustomize"):  # These belong to each machine's Python.
             continue
         file = vars(module).get("__file__")
-        if file and (
-            package in packages or not ("site-packages" in file or "dist-packages" in file)
-        ):
+        if not file:
+            continue
+        is_installed = "site-packages" in file or "dist-packages" in file
+        if package in packages or not (is_installed or package == "agentraft_ray"):
             found.append(name)
-    return [*(name for name in (*first, *found) if name != "__main__"), "__main__"]
+    return tuple(found)

@@ -76,7 +76,7 @@ def path_of(wanted: object, modules: Iterable[str]) -> str:
         known_as = _importable_name(module)
         if module is None or not known_as:
             continue
-        for attribute, value in list(vars(module).items()):
+        for attribute, value in vars(module).copy().items():
             if value is wanted:
                 return f"{known_as}:{attribute}"
     return ""

@@ -9,6 +9,7 @@ import ast
 import contextlib
 import hashlib
 import inspect
+import os
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -100,7 +101,7 @@ def _reach(
         name, file = left.pop()
         if file is not None and (not _is_installed(file) or name.partition(".")[0] in packages):
             found[name], imports = read(name, file)
-            new = {other for other in imports if is_application(other, packages)} - seen
+            new = {other for other in set(imports) - seen if is_application(other, packages)}
             left += [(other, _file_of(other)) for other in new]
             seen |= new
     return found
@@ -128,10 +129,13 @@ def _file_of(module: str) -> Path | None:
         return None
     if spec is None:
         return None
-    stems = [Path(folder, *rest) for folder in spec.submodule_search_locations or ()]
-    files = [file for stem in stems for file in (stem / "__init__.py", Path(f"{stem}.py"))]
-    files = files if rest else [Path(spec.origin or "")]
-    return next((file for file in files if file.suffix == ".py" and file.is_file()), None)
+    # Most imported names are not modules, and creating a `Path` for each would dominate the time.
+    stems = ["/".join([str(folder), *rest]) for folder in spec.submodule_search_locations or ()]
+    files = [file for stem in stems for file in (f"{stem}/__init__.py", f"{stem}.py")]
+    for file in files if rest else [spec.origin or ""]:
+        if file.endswith(".py") and os.path.isfile(file):  # noqa: PTH113 - see above
+            return Path(file)
+    return None
 
 
 def _read(module: str, file: Path) -> _Source:
