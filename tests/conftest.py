@@ -129,6 +129,14 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> Iterator[None]:
+    """Also freeze what a file's tests have imported or cached, after collecting their garbage."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
     """Collect each file in one process at a time, so that it is compiled only once."""

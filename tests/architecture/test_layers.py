@@ -420,8 +420,9 @@ def test_library_does_not_use_default_executor() -> None:
             "agentraft_ray._util.blocking"
         )
         for file in source_files()
+        if layer_of(file) != "testing"
         for node in ast.walk(tree_of(file))
-        if layer_of(file) != "testing" and _uses_default_executor(node)
+        if _uses_default_executor(node)
     ]
     assert uses == []
 

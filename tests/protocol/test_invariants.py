@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import get_args
 
@@ -60,6 +61,7 @@ def golden_logs() -> dict[str, list[bytes]]:
     }
 
 
+@cache
 def simulated_logs() -> list[tuple[str, list[bytes]]]:
     found = []
     for seed in (3, 14, 25, 36):
@@ -69,7 +71,7 @@ def simulated_logs() -> list[tuple[str, list[bytes]]]:
     return found
 
 
-LOGS = simulated_logs()
+ANY_LOG = st.deferred(lambda: st.sampled_from(simulated_logs()))
 
 
 @scripted
@@ -118,14 +120,14 @@ def test_golden_log_resumes_from_every_position(name: str) -> None:
 
 
 def test_records_survive_encoding_round_trip() -> None:
-    for _, log in LOGS:
+    for _, log in simulated_logs():
         for stored in log:
             assert encode_record(decode_record(stored)) == stored
 
 
 @given(st.data())
 def test_modified_record_is_detected(data: st.DataObject) -> None:
-    run, log = data.draw(st.sampled_from(LOGS))
+    run, log = data.draw(ANY_LOG)
     position = data.draw(st.integers(0, len(log) - 1))
     offset = data.draw(st.integers(0, len(log[position]) - 1))
     changed = bytearray(log[position])
@@ -137,7 +139,7 @@ def test_modified_record_is_detected(data: st.DataObject) -> None:
 def test_omitted_repeated_or_moved_record_is_detected(
     data: st.DataObject,
 ) -> None:
-    run, log = data.draw(st.sampled_from(LOGS))
+    run, log = data.draw(ANY_LOG)
     position, other = (
         data.draw(st.integers(0, len(log) - 1)),
         data.draw(st.integers(0, len(log) - 1)),
@@ -160,7 +162,7 @@ def assert_tampering_detected(run: str, log: list[bytes], tampered: list[bytes])
 
 
 def test_cached_digest_does_not_validate_other_bytes() -> None:
-    for run, log in LOGS:
+    for run, log in simulated_logs():
         for position, stored in enumerate(log):
             record = decode_record(stored)
             if not isinstance(record, StepCommitted) or record.output.data is None:
@@ -181,7 +183,7 @@ def test_cached_digest_does_not_validate_other_bytes() -> None:
             assert state == fold(run, log[: position + 1])
 
 
-@given(st.sampled_from(LOGS), st.data())
+@given(ANY_LOG, st.data())
 def test_log_validation_rejects_commit_with_altered_verdict(
     found: tuple[str, list[bytes]], data: st.DataObject
 ) -> None:
@@ -224,13 +226,13 @@ def test_log_validation_rejects_commit_with_altered_verdict(
 
 
 def test_log_validation_rejects_log_of_another_run() -> None:
-    for run, log in LOGS:
+    for run, log in simulated_logs():
         with pytest.raises(LogCorrupted):
             fold(run + "-other", log)
 
 
 def test_log_head_is_hash_chain_of_stored_bytes() -> None:
-    for run, log in LOGS:
+    for run, log in simulated_logs():
         head = GENESIS
         for stored in log:
             head = chain(head, stored)
@@ -238,7 +240,7 @@ def test_log_head_is_hash_chain_of_stored_bytes() -> None:
 
 
 def test_applying_records_one_by_one_equals_replaying_whole_log() -> None:
-    for run, log in LOGS:
+    for run, log in simulated_logs():
         state = RunState(run)
         for stored in log:
             state.apply(decode_record(stored), stored)
@@ -325,7 +327,7 @@ def test_clock_tick_before_any_deadline_has_no_effect() -> None:
 
 
 def test_finished_run_emits_no_commands_when_restored() -> None:
-    for run, log in LOGS:
+    for run, log in simulated_logs():
         machine = RunMachine(fold(run, log))
         machine.start(1e6)
         machine.feed(Tick(), 2e6)

@@ -125,7 +125,8 @@ async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
         seen.append(asyncio.get_running_loop() is here)
         return []
 
-    await GroundingVerifier(wanted).verify(VerifyInput(Task("t"), Step("s", print), LONG))
+    text = LONG[: len(LONG) // 10]  # still long enough to need a thread
+    await GroundingVerifier(wanted).verify(VerifyInput(Task("t"), Step("s", print), text))
     assert seen == [True]
 
 
