@@ -99,7 +99,7 @@ vllm-env: ## Install the CPU build of vLLM into .venv-vllm
 test-vllm: export TORCH_COMPILE_DISABLE ?= 1
 test-vllm: export OMP_NUM_THREADS ?= 1
 test-vllm: vllm-env ## Test fine-tuning, and verifiers on a real vLLM engine
-	@.venv-vllm/bin/python -m pytest -o faulthandler_timeout=3000 tests/vllm tests/evaluation/training/with_torch $(ARGS)
+	@.venv-vllm/bin/python -m pytest -o faulthandler_timeout=4000 tests/vllm tests/evaluation/training/with_torch $(ARGS)
 
 test-servers: $(DEV) ## Test LLMVerifier and llm() on real Ollama and llama.cpp servers (needs micromamba)
 	@test -d build/model-servers/ollama || $(CONDA) $(CURDIR)/build/model-servers/ollama 'ollama=0.24.0=cpu*'
