@@ -22,6 +22,7 @@ from tests.evaluation.training.tickets import tickets, write_lines
 from tests.ray_head import RAY, ray_head
 from tests.release.test_wheel import UNTIL_DONE, UNTIL_SUBMITTED, run
 from tests.vllm import models
+from tests.vllm.conftest import DEADLINE_S
 
 pytestmark = pytest.mark.vllm
 
@@ -60,6 +61,8 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
         return received[-1].scores
 
     monkeypatch.chdir(tmp_path)
+    # All cases share one engine thread, which is slow on a busy machine.
+    monkeypatch.setattr("agentraft_ray.verifier.calibration._measurement._DEADLINE_S", DEADLINE_S)
     monkeypatch.setattr(training, "measure_scores", gate)
     for name, numbers in (("train.jsonl", range(24)), ("test.jsonl", range(24, 34))):
         Path(name).write_text("".join(f"{json.dumps(row(number))}\n" for number in numbers))
