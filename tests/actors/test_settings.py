@@ -751,9 +751,11 @@ def test_provider_limits_reach_the_request() -> None:
     )
 
 
-def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_options_are_passed_to_ray_init(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     given: dict[str, Any] = {}
-    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})  # Ray's token is written there.
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", given.update)
     monkeypatch.setattr(ray_session, "on_loopback", contextlib.nullcontext)
