@@ -9,9 +9,11 @@ import sys
 import tarfile
 import tomllib
 import zipfile
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
@@ -109,6 +111,11 @@ def test_wheel_is_importable_outside_checkout(built: Path, tmp_path: Path) -> No
         str(tmp_path / "agentraft_ray/__init__.py"),
         str(tmp_path / "agentraft_ray/actors/__init__.py"),
     ]
+
+
+def test_installed_pins_support_the_python_of_debian_12() -> None:
+    required = {it.name: it.metadata.get("Requires-Python", "") for it in distributions()}
+    assert not {name: it for name, it in required.items() if "3.11.2" not in SpecifierSet(it)}
 
 
 def test_constraints_pin_every_dependency() -> None:
