@@ -187,6 +187,7 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
         )
         assert f"store: {directory}/.agentraft" in table
         assert re.search(r"coordinator/0 .* commits: 3$", table, re.MULTILINE), table
+        assert call(directory, "retry", "one", "--step", "say", "--cluster")["output"] == "hello"
         run_prompt(directory)
         assert call(directory, "cluster", "up", code=2) is None, "the cluster is already running"
         if find_spec("uvicorn") is not None:
