@@ -93,6 +93,7 @@ class History:
         self.trace = Trace()
         self.has_retried = False
         self.stopped_children: set[str] = set()
+        self.inherited: set[str] = set()  # effects of the child run that this run replaces
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
         self._fail = fail
@@ -242,8 +243,12 @@ class History:
     def take(self, record: Record) -> None:
         """Apply the rule for the way in which an attempt has ended."""
         match record:
-            case CallRecorded(kind="effect", stage="ended") if record.error is not None:
-                self._raised.add(record.name.split()[0])
+            case CallRecorded(kind="effect", stage="ended"):
+                name = record.name.split()[0]
+                if record.error is not None:
+                    self._raised.add(name)
+                if name not in self._started:
+                    self.inherited.add(name)
             case CallRecorded(kind="effect", stage="began"):
                 if (name := record.name.split()[0]) not in self._started:
                     self._started.add(name)

@@ -170,14 +170,18 @@ class Services:
         world, history = self.world, self.world.history(run)
         if _CHANGED_EFFECTS in text:
             world.seen["question about a skipped effect"] += 1
-            names = " ".join(map(repr, re.findall(r"^Earlier: (\S+)", text, re.MULTILINE)))
+            earlier = re.findall(r"^Earlier: (\S+)", text, re.MULTILINE)
+            names = " ".join(map(repr, earlier))
             if "\nNew: " in text:
                 history.waived += names
             else:
                 history.omitted += names
             # A child also asks about an equal effect of a sibling that its parent has dropped.
             is_of_sibling = "." in run and "in the child run" in text
-            asker = world.history(run.partition(".")[0]) if is_of_sibling else history
+            # A replacement inherits effects but no other outcomes, so it can take another course.
+            is_inherited = bool(earlier) and history.inherited.issuperset(earlier)
+            is_parents_change = is_of_sibling or (is_inherited and not history.has_retried)
+            asker = world.history(run.partition(".")[0]) if is_parents_change else history
             is_of_stopped = any(child in text for child in asker.stopped_children)
             if not (asker.has_retried or is_of_stopped):
                 world.fail("replay takes the same course", text)
