@@ -5,48 +5,36 @@ import re
 import subprocess
 import sys
 import tempfile
-from importlib.metadata import Distribution, distribution, distributions
+from importlib.metadata import Distribution, distributions
 from importlib.util import cache_from_source
 from pathlib import Path
 
 MAX_PACKAGES = 20
-MAX_MEGABYTES = 40  # Everything except our own modules. See decision 0070.
+MAX_MEGABYTES = 56  # See decision 0070.
 HOME_PAGE = Path(__file__).resolve().parents[2] / "docs" / "index.md"
 
 
-def installed_files(package: Distribution) -> set[Path]:
-    """Return a package's files, including their bytecode."""
+def installed_bytes(package: Distribution) -> int:
+    """Return the size of a package's files, including their bytecode."""
     files = {Path(str(file.locate())) for file in package.files or ()}
     for source in [file for file in files if file.suffix == ".py"]:
         compileall.compile_file(source, quiet=2)
         files.add(Path(cache_from_source(str(source))))
-    return files
-
-
-def megabytes(files: set[Path]) -> float:
-    return sum(file.stat().st_size for file in files if file.is_file()) / 1e6
+    return sum(file.stat().st_size for file in files if file.is_file())
 
 
 def check_size() -> None:
     # Every venv has these.
     packages = [package for package in distributions() if package.name not in {"pip", "setuptools"}]
-    files = {file for package in packages for file in installed_files(package)}
-    modules = {
-        file
-        for file in installed_files(distribution("agentraft-ray"))
-        if file.suffix in {".py", ".pyc"}
-    }
+    megabytes = sum(map(installed_bytes, packages)) / 1e6
     print(
-        f"core install: {len(packages)} packages, {megabytes(files):.1f} MB, "
-        f"of which our modules are {megabytes(modules):.1f} MB: "
+        f"core install: {len(packages)} packages, {megabytes:.0f} MB: "
         f"{' '.join(sorted(package.name for package in packages))}"
     )
     assert len(packages) <= MAX_PACKAGES, (
         f"the core install must have at most {MAX_PACKAGES} packages"
     )
-    assert megabytes(files - modules) <= MAX_MEGABYTES, (
-        f"dependencies and data must be at most {MAX_MEGABYTES} MB"
-    )
+    assert megabytes <= MAX_MEGABYTES, f"the core install must be at most {MAX_MEGABYTES} MB"
 
 
 def check_first_example() -> None:
@@ -65,5 +53,5 @@ def check_first_example() -> None:
 
 
 if __name__ == "__main__":
-    check_size()
     check_first_example()
+    check_size()

@@ -76,20 +76,29 @@ def test_pipeline_runs_from_wheel_and_from_checkout(python: Path) -> None:
     assert str(ROOT / "agentraft_ray") in run(python, HERE / "quickstart.py", PYTHONPATH=str(ROOT))
 
 
-def test_newest_releases_of_dependencies(wheel: Path, tmp_path: Path) -> None:
+@pytest.fixture
+def core_python(wheel: Path, tmp_path: Path) -> Path:
+    """Return an interpreter with the wheel and the newest releases of its core dependencies."""
     venv.create(tmp_path, symlinks=True, with_pip=True)
     python = tmp_path / "bin" / "python"
     run(".ci/install", python, wheel)
-    print(run(python, HERE / "core_install.py"))
+    return python
+
+
+def test_core_install_runs_and_fits_its_size_limit(core_python: Path) -> None:
+    print(run(core_python, HERE / "core_install.py"))
+
+
+def test_newest_releases_of_dependencies(wheel: Path, core_python: Path) -> None:
     run(
         ".ci/install",
-        python,
+        core_python,
         f"{wheel}[cluster,openai,schema]",
         "hypothesis",
         "pytest",
         "pytest-asyncio",
     )
-    print(run(python, "-m", "pytest", "-q", "-Wdefault", "tests/cli/test_cluster_commands.py"))
+    print(run(core_python, "-m", "pytest", "-q", "-Wdefault", "tests/cli/test_cluster_commands.py"))
 
 
 @pytest.fixture
