@@ -242,11 +242,7 @@ def run(
     if prompt is not None and rows is None:
         pipeline, rows = None, pipeline
         if rows and not name:
-            name = with_client(
-                options["deployment"],
-                lambda client: default_batch_name(client, prompt, rows, options["output"]),
-                follows=True,
-            )
+            name = default_batch_name(rows, options["output"])
     if not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)

@@ -142,7 +142,8 @@ class Recovery:
 
 def rewound_record(why: str) -> RunParked:
     """Return the record that makes a run wait for an operator after its log lost records."""
-    return RunParked.on([Wait("rewound", message=f" {why}"[:_MAX_DETAIL_CHARS])], time.time())
+    wait = Wait("rewound", message=f" {why}"[:_MAX_DETAIL_CHARS])
+    return RunParked((wait,), time.time())
 
 
 def changed_pipeline(admitted: Plan, plan: Plan) -> FingerprintMismatch:

@@ -90,8 +90,8 @@ class RunMachine(Run):
             self.record_estimates()
         if state.claims > self.policies.max_claims:
             self.persist(
-                RunParked.on(
-                    [Wait("poisoned", message=f"claimed {state.claims} times without progress")],
+                RunParked(
+                    (Wait("poisoned", message=f"claimed {state.claims} times without progress"),),
                     now,
                 )
             )
@@ -167,7 +167,7 @@ class RunMachine(Run):
         self._is_drained = True
         self.record_late_costs()
         if self.state.parked is None:
-            self.persist(RunParked.on([Wait("drained")], self.now))
+            self.persist(RunParked((Wait("drained"),), self.now))
 
     def _run_deferred(self) -> None:
         actions, self.deferred = self.deferred, ()
@@ -358,7 +358,7 @@ class RunMachine(Run):
         waits = None if self._is_started else self.state.parked
         commands.take_command(self, command)
         if waits is not None and self.state.parked is None and self.state.finished is None:
-            self.persist(RunParked.on(waits, self.now))
+            self.persist(RunParked(tuple(waits), self.now))
 
     def _handle_late_reply(self, event: AnyEvent) -> None:
         self.late = self.late + getattr(event, "cost", FREE)
@@ -424,8 +424,8 @@ class RunMachine(Run):
             ]
             since = min([waiting.outage_since for waiting in in_outage], default=0.0)
             self.persist(
-                RunParked.on(
-                    waits,
+                RunParked(
+                    tuple(waits),
                     self.now,
                     since,
                     any(

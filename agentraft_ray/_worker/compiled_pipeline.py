@@ -349,8 +349,8 @@ def _check_bounds(compiled: CompiledPipeline) -> None:
     for step in compiled.pipeline.block:
         if step.bound is None:
             continue
-        present, has_threshold = compiled.bound_digests(step), step.bound.threshold is not None
-        if changed := changed_parts(step.bound.digests, present, has_threshold=has_threshold):
+        present = compiled.bound_digests(step)
+        if changed := changed_parts(step.bound.digests, present):
             advice = " The code of a step that had a version= when it was measured may change."
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "

@@ -48,7 +48,7 @@ _SCHEMA_TYPES = {
     "string": "text",
     "date string": "date",
 }
-_WRITTEN_AS_TEXT = ("text", "decimal", "date")  # Release 0.4 has stored them all as "text".
+_WRITTEN_AS_TEXT = ("text", "decimal", "date")  # A column that mixes them holds text.
 _NUMBERS = (int, float, Decimal, type(None))
 _MAX_DEPTH = 6
 _MIN_SCALE = 9  # BigQuery's NUMERIC has as many places. Most tables then share one schema.

@@ -63,7 +63,7 @@ class BatchRow:
             continued under another version, the versions are joined by "+".
         code_digest: A digest of the source code with which the row last ran.
         score: How suspect the row's latest outputs are, from 0 to 1: the highest score of its steps
-            and their child runs. None without a verdict, or if release 0.5 or earlier gave it.
+            and their child runs. None without a verdict.
         finding: The verifiers' reasons for not passing those outputs, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
         answer: The row's value in `answer_column`, or None if it has no known answer.

@@ -114,7 +114,7 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
     is_needed = request is not None and (request.step or request.has_undone or not is_current)
     if entry.correction is None and not is_needed:
         return entry
-    discards = entry.status == "waiting" and entry.kind in ("approval", "answer")
+    discards = entry.status == "waiting" and entry.cause_kind in ("approval", "answer")
     redo = replace(request or Redo(origin="input"), status=entry.status, discards=discards)
     return replace(entry, status="pending", redo=redo)
 

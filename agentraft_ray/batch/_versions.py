@@ -42,7 +42,7 @@ class PipelineVersion:
 
     @classmethod
     async def read(cls, table: BatchTable, version: str) -> PipelineVersion | None:
-        """Return a stored version without its `code`, or None if an earlier release stored it."""
+        """Return a stored version without its `code`, or None if no row has run under it."""
         fields = f"v{version}", f"w{version}", f"p{version}"
         steps, work, spec = map((await table.read(fields))[1].get, fields)
         if steps is None or spec is None:

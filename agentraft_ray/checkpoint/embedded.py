@@ -35,9 +35,9 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from agentraft_ray._util.private_files import FILE_UMASK, private_folder, sync_folder
-from agentraft_ray.checkpoint._format import FORMAT, other_format
+from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.checkpoint.directories import data_directory
-from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from agentraft_ray.errors import InvalidConfig, StoreError, StoreUnavailable
 
 __all__ = [
     "EmbeddedServer",
@@ -583,9 +583,11 @@ class EmbeddedServer:
             (self.directory / f"{_MARK}{FORMAT}").touch(0o600)
         elif marks != {FORMAT}:
             found = max(marks - {FORMAT}, default=None)
-            raise other_format(
-                f"The store in {self.directory}", found, "directory (AGENTRAFT_HOME)"
+            alternative = (
+                "For this release, move the directory aside, or set AGENTRAFT_HOME to another "
+                "one. A task that runs again there repeats its effects."
             )
+            raise StoreError(other_format(f"The store in {self.directory}", found, alternative))
 
     def _start(self) -> None:
         """Start a server that holds ``server.lock``. The caller must hold ``door.lock``."""

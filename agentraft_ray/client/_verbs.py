@@ -169,7 +169,7 @@ class DecisionVerbs(ABC):
                     run_id=run_id,
                 )
             for wait in waits:
-                with contextlib.suppress(WaitEnded):  # An earlier release has woken its run.
+                with contextlib.suppress(WaitEnded):  # The previous answer has woken its run.
                     await client.decide(Decision(wait.run_id, wait.id, "release", by=by))
 
         await self._send(run_id, send)

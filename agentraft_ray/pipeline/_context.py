@@ -60,7 +60,7 @@ class BaseContext:
     # The voters of all stages, with which `llm` checks its keys and URLs.
     voters: tuple[tuple[str, ...], ...] = field(default=(), repr=False, compare=False)
     # The step's `Replay.key_number` and `Replay.key_id`.
-    key_version: tuple[int, str] = field(default=(0, ""), repr=False, compare=False)
+    key_suffix: str = field(default="", repr=False, compare=False)
     _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property
@@ -86,8 +86,7 @@ class BaseContext:
         may return its old receipt for a known key although the amount has changed, so prefer
         `once(..., keyed=True)`, which notices changed arguments.
         """
-        number, suffix = self.key_version
-        key = idempotency_key(self.keys_of or self.run_id, self.step_name + suffix, number)
+        key = idempotency_key(self.keys_of or self.run_id, self.step_name + self.key_suffix, 0)
         if self.host is not None:
             self.host.note_key(key)
         return key

@@ -12,6 +12,7 @@ import msgspec
 
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult, score_of
 
@@ -79,7 +80,7 @@ class ErrorBound:
         warn_if_temporary(path)
         target = Path(path).resolve()
         partial = target.with_name(f"{target.name}.partial")
-        contents = {"version": self.version, **msgspec.to_builtins(self)}
+        contents = {"format": FORMAT, "version": self.version, **msgspec.to_builtins(self)}
         partial.write_bytes(msgspec.json.format(msgspec.json.encode(contents)) + b"\n")
         partial.replace(target)
 
@@ -88,7 +89,8 @@ class ErrorBound:
         """Read a file that `save` wrote.
 
         Raises:
-            InvalidConfig: The file is unreadable, is not an error bound, or was edited.
+            InvalidConfig: The file is unreadable, is not an error bound, was edited, or is from
+                another release.
         """
         try:
             contents = msgspec.json.decode(Path(path).read_bytes())
@@ -98,9 +100,16 @@ class ErrorBound:
                 f"Cannot read {path} as an error bound: {error}. Create one with `agentraft "
                 "verifier calibrate`."
             ) from error
+        if (stored := contents.get("format")) != FORMAT:
+            alternative = (
+                "For this release, move the file aside, and run `agentraft verifier calibrate` "
+                "on a new batch."
+            )
+            stored_format = None if stored is None else str(stored)
+            raise InvalidConfig(other_format(f"The bound {path}", stored_format, alternative))
         if contents.get("version") != found.version:
             raise InvalidConfig(
-                f"{path} was edited, or is from a newer release: its contents do not match its "
-                "version. Run `agentraft verifier calibrate` again."
+                f"{path} was edited: its contents do not match its version. Run `agentraft "
+                "verifier calibrate` again."
             )
         return found

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 __all__ = [
     "CombinedVerifier",
     "checks_of",
-    "escalates_by_score",
     "leaves_of",
     "may_call_model",
     "member_id",
@@ -38,10 +37,6 @@ class CombinedVerifier(Verifier):
     def _parts_for(self, criticality: Criticality) -> Sequence[Verifier]:
         """Return the members that may give the first verdict on a step of this criticality."""
         return self._parts()
-
-    def _escalates_by_score(self) -> bool:
-        """Return True if the score of one member can decide whether another member runs."""
-        return False
 
     def uses_model(self, criticality: Criticality) -> bool:
         """Return whether steps of this criticality need more than fixed rules."""
@@ -95,13 +90,6 @@ def checks_of(verifier: Verifier, criticality: Criticality) -> Iterator[Verifier
     elif isinstance(verifier, CombinedVerifier):
         for part in verifier._parts_for(criticality):
             yield from checks_of(part, criticality)
-
-
-def escalates_by_score(verifier: Verifier) -> bool:
-    """Return True if a verifier has tiers, at any depth, between which a score can escalate."""
-    if not isinstance(verifier, CombinedVerifier):
-        return False
-    return verifier._escalates_by_score() or any(map(escalates_by_score, verifier._parts()))
 
 
 def may_call_model(verifier: Verifier) -> bool:

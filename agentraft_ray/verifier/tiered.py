@@ -112,9 +112,6 @@ class TieredVerifier(CombinedVerifier):
     def _parts_for(self, criticality: Criticality) -> Sequence[Verifier]:
         return (self.l1, *self._above(criticality))
 
-    def _escalates_by_score(self) -> bool:
-        return any(type(tier) is not RulesVerifier for tier in self._parts()[:-1])
-
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Run L1, then the higher tiers that the step's criticality requires."""

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.server
 
 GREET = Pipeline([Step("greet", lambda ctx: "Hello.")])
 MARK = "agentraft:{runs}:format"
-OLD = "must have format 4, got the data of AgentRaft 0.3 or older"
+OLD = "must have format 5, got the data of AgentRaft 0.6 or older"
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,12 @@ def files_in(folder: Path) -> dict[Path, bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mark", "message"),
-    [(None, OLD), ("5 1.0", "got format 5"), ("4 10.0", "Install AgentRaft 10.0 or newer")],
+    [
+        (None, OLD),
+        ("4 0.6", "got format 4 of AgentRaft 0.6 or older.* Finish .* use a new prefix"),
+        ("6 1.0", "got format 6 of a newer AgentRaft"),
+        ("5 10.0", "Install AgentRaft 10.0 or newer"),
+    ],
 )
 async def test_other_format_is_rejected(server: TestServer, mark: str | None, message: str) -> None:
     await greet(RedisCheckpointStore(server.url))
@@ -79,12 +84,12 @@ async def test_other_format_is_rejected(server: TestServer, mark: str | None, me
 async def test_only_a_writer_records_its_release(server: TestServer) -> None:
     await greet(RedisCheckpointStore(server.url))
     with server.client() as client:
-        client.set(MARK, "4 0.0")
+        client.set(MARK, "5 0.0")
         store = RedisCheckpointStore(server.url)
         assert len(await store.history("run")) == 1
-        assert client.get(MARK) == b"4 0.0"
+        assert client.get(MARK) == b"5 0.0"
         await greet(store, "other")
-        assert client.get(MARK) == f"4 {'.'.join(__version__.split('.')[:2])}".encode()
+        assert client.get(MARK) == f"5 {'.'.join(__version__.split('.')[:2])}".encode()
 
 
 async def test_fresh_store_is_opened_by_many_beside_other_data(server: TestServer) -> None:
@@ -128,7 +133,7 @@ async def test_redis_cluster_is_marked_and_checked() -> None:
 
 async def test_no_server_starts_in_an_old_directory(tmp_path: Path) -> None:
     await greet(RedisCheckpointStore.embedded(tmp_path, archive="off"))
-    (tmp_path / "format-4").unlink()
+    (tmp_path / "format-5").unlink()
     before = files_in(tmp_path)
     with pytest.raises(StoreError, match=OLD):
         await greet(RedisCheckpointStore.embedded(tmp_path))

@@ -6,23 +6,24 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray._engine.window import undecided
-from agentraft_ray._protocol.records import RunParked, needs_human
+from agentraft_ray._protocol.records import Wait, needs_human
 
 
 @pytest.mark.parametrize(
-    ("reasons", "resume_at", "waits_only_for_humans"),
+    ("waits", "resume_at", "waits_only_for_humans"),
     [
-        (("approval:pay",), None, True),
-        (("poisoned:claimed 3 times without progress",), None, True),
-        (("breaker:provider",), 12.0, False),
-        (("approval:pay", "breaker:provider"), 12.0, False),  # The rest of the run continues first.
-        (("verifier:pay: it was away",), None, False),  # The verifier is retried automatically.
+        ((Wait("approval", "pay"),), None, True),
+        ((Wait("poisoned"),), None, True),
+        ((Wait("breaker"),), 12.0, False),
+        # The rest of the run continues first.
+        ((Wait("approval", "pay"), Wait("breaker")), 12.0, False),
+        ((Wait("verifier", "pay"),), None, False),  # The verifier is retried automatically.
     ],
 )
 def test_transient_waits_do_not_need_a_human(
-    reasons: tuple[str, ...], resume_at: float | None, waits_only_for_humans: bool
+    waits: tuple[Wait, ...], resume_at: float | None, waits_only_for_humans: bool
 ) -> None:
-    assert needs_human(RunParked(tuple(reasons), 0.0).waits, resume_at) is waits_only_for_humans
+    assert needs_human(waits, resume_at) is waits_only_for_humans
 
 
 async def test_run_is_undecided_until_inbox_has_decision() -> None:

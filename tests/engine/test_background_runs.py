@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.records import RunParked
+from agentraft_ray._protocol.records import RunParked, Wait, WaitKind
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.client import Client
 from agentraft_ray.coordinator._coordinator import RunHandle
@@ -35,12 +35,12 @@ class Gated:
         self.calls.append((ctx.run_id, ctx.step_name))
         return ctx.step_name
 
-    async def park(self, run_id: str, reason: str) -> None:
+    async def park(self, run_id: str, kind: WaitKind) -> None:
         """Mark a run as waiting, on behalf of an owner that no longer exists."""
         logs = self.client.logs
         await logs.claim(run_id, "gone", await logs.meta(run_id), 0)
         machine = RunMachine(await logs.fold(run_id))
-        machine.persist(RunParked((reason,), 0.0))
+        machine.persist(RunParked((Wait(kind),), 0.0))
         ready = machine.take_ready()
         assert ready is not None
         await self.store.append(append_entry(run_id, ready, logs.cipher))
@@ -94,11 +94,9 @@ async def test_recovered_run_keeps_waiting_until_approved() -> None:
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
 
-@pytest.mark.parametrize(
-    "reason", ["poisoned:claimed 4 times without progress", "rewound: the log ends at record 3"]
-)
+@pytest.mark.parametrize("kind", ["poisoned", "rewound"])
 async def test_recover_does_not_continue_run_waiting_for_operator(
-    reason: str,
+    kind: WaitKind,
 ) -> None:
     gated = Gated()
     asked = asyncio.Event()
@@ -110,7 +108,7 @@ async def test_recover_does_not_continue_run_waiting_for_operator(
 
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
-        await gated.park("r", reason)
+        await gated.park("r", kind)
         before = await gated.store.read("r")
         gated.store.metas = noting  # type: ignore[method-assign,assignment]
         handle = await other.recover("r")
@@ -125,7 +123,7 @@ async def test_recovered_run_continues_after_operator_releases_it() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
-        await gated.park("r", "poisoned:claimed 4 times without progress")
+        await gated.park("r", "poisoned")
         await other.recover("r")
         await gated.park("r", "drained")
         while (await gated.client.summary("r")).waiting_for != ("approval:publish",):

@@ -54,13 +54,6 @@ def golden(folder: str, name: str, text: str) -> str:
     return file.read_text()
 
 
-def golden_logs() -> dict[str, list[bytes]]:
-    return {
-        file.stem: [bytes.fromhex(line) for line in file.read_text().split()]
-        for file in sorted((GOLDEN / "logs").glob("*.txt"))
-    }
-
-
 @cache
 def simulated_logs() -> list[tuple[str, list[bytes]]]:
     found = []
@@ -91,27 +84,14 @@ def test_live_state_equals_state_rebuilt_from_log(
     assert state.finished is not None
 
 
-def test_golden_logs_restore_and_cover_all_record_types() -> None:
-    if os.environ.get(REWRITE):
-        for name, make in SCRIPTED.items():
-            file = GOLDEN / "logs" / f"{name}.txt"
-            # Logs stay readable until the store's format changes, so they are never rewritten.
-            if not file.exists():
-                file.write_text("\n".join(stored.hex() for stored in make().log) + "\n")
-    logs = golden_logs()
-    assert logs.keys() >= SCRIPTED.keys()
-    seen = set()
-    for name, log in logs.items():
-        state = fold(RUN, log)
-        assert state.index == len(log), name
-        assert state.finished is not None, name
-        seen |= {type(decode_record(stored)) for stored in log}
+def test_scripted_runs_cover_all_record_types() -> None:
+    seen = {type(decode_record(stored)) for make in SCRIPTED.values() for stored in make().log}
     assert set(get_args(Record)) - seen == set()
 
 
-@pytest.mark.parametrize("name", sorted(golden_logs()))
-def test_golden_log_resumes_from_every_position(name: str) -> None:
-    log = golden_logs()[name]
+@scripted
+def test_log_resumes_from_every_position(make: Callable[[], ScriptedRun]) -> None:
+    log = make().log
     for length in range(2, len(log) + 1):
         machine = RunMachine(fold(RUN, log[:length]))
         machine.start(1e6)
@@ -344,7 +324,7 @@ def test_finished_run_emits_no_commands_when_restored() -> None:
 def test_answer_does_not_resume_run_waiting_for_operator(wait: Wait) -> None:
     run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?"))
     run.machine = RunMachine(fold(RUN, run.log), listening=False)
-    run.machine.persist(RunParked.on([wait], run.now))
+    run.machine.persist(RunParked((wait,), run.now))
     run.answers_question("pay?", "yes", "a1")
     state = fold(RUN, run.log)
     assert (state.parked, state.of(0).journal.answers) == ((wait,), {b"pay?": "yes"})

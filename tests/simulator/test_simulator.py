@@ -119,7 +119,6 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "effect of an earlier attempt awaited",
         "effect of unknown outcome",
     }
-    expected.remove("SuspectCleared")  # Only release 0.4 wrote it.
     expected.remove("SampleKept")  # Only a fork writes it. `tests/operations` runs forks.
     assert sorted(expected - (+seen).keys()) == []
 

@@ -73,7 +73,7 @@ class RunParker(Generic[P]):
             if self._held.holds(run_id) or state.token != meta.token or state.finished is not None:
                 return
             machine = RunMachine(state, encrypt=self._logs.cipher.encrypt, listening=False)
-            machine.persist(RunParked.on([wait], self._scheduler.clock()))
+            machine.persist(RunParked((wait,), self._scheduler.clock()))
             ready = machine.take_ready()
             assert ready is not None
             if (

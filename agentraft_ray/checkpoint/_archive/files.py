@@ -22,6 +22,7 @@ import msgspec
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.locations import Location, open_location
+from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.checkpoint._archive.parquet import (
     FinishedRun,
     LogGroup,
@@ -30,7 +31,7 @@ from agentraft_ray.checkpoint._archive.parquet import (
     schema,
     without,
 )
-from agentraft_ray.checkpoint._format import FORMAT, other_format
+from agentraft_ray.errors import StoreError
 
 __all__ = [
     "ArchiveFiles",
@@ -247,5 +248,7 @@ def open_dataset(
     ]
     for name in filter(None, map(_ANY_FILE.search, paths)):
         if name["format"] != FORMAT:
-            raise other_format(f"The archive {files.location.url}", name["format"], "location")
+            alternative = "For this release, move the archive aside, or use another location."
+            place = f"The archive {files.location.url}"
+            raise StoreError(other_format(place, name["format"], alternative))
     return dataset.dataset(paths, schema(), "parquet", filesystem)

@@ -1,4 +1,4 @@
-"""The key that marks a prefix with the format of its data. See decisions 0103 and 0129."""
+"""The key that marks a prefix with the format of its data. See decision 0103."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from redis.exceptions import NoPermissionError
 
-from agentraft_ray.checkpoint._format import FORMAT, MARK, RELEASE, other_format
+from agentraft_ray._util.stored_format import FORMAT, MARK, RELEASE, other_format
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint.redis._scripts import Keys
 from agentraft_ray.errors import StoreError
@@ -42,7 +42,11 @@ class FormatMark:
         place = f"The store with the prefix {self._keys.prefix!r} at {self._url}"
         found, _, writer = (mark or b"").decode(errors="replace").partition(" ")
         if found != FORMAT:
-            raise other_format(place, found or None, "prefix or server")
+            alternative = (
+                "For this release, use a new prefix or server. A task that runs again there "
+                "repeats its effects."
+            )
+            raise StoreError(other_format(place, found or None, alternative))
         if tuple(int(part) for part in writer.split(".") if part.isdecimal()) > RELEASE:
             raise StoreError(
                 f"{place} was written by AgentRaft {writer:.20}, whose new fields this release "
@@ -52,7 +56,7 @@ class FormatMark:
     async def _has_data(self, client: Any) -> bool:
         """Look for the keys with fixed names, because a scan is slow and often forbidden."""
         keys = self._keys
-        # Every writer of 0.3 created the first table, which never expires.
+        # Every writer creates the first table, which never expires.
         hashes = (keys.table(KEY_TABLE), keys.table("batches"), keys.catalog)
         kinds = dict.fromkeys(hashes, b"hash") | dict.fromkeys((keys.open, keys.finished), b"zset")
         pipeline = client.pipeline(transaction=False)

@@ -14,7 +14,7 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
-from agentraft_ray.checkpoint._format import MARK
+from agentraft_ray._util.stored_format import MARK
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
     Admission,

@@ -177,8 +177,7 @@ async def _erase_rows(
         transaction.erase(entry)
     own = {audit_field(entry.position) for entry in entries}
     for field in await store.table_fields(BATCH_TABLE_PREFIX + table.name, "audit."):
-        # Earlier releases stored outputs in the fields `audit.votes`, which nothing reads now.
-        if field in own or field.startswith("audit.votes"):
+        if field in own:
             transaction.writes[field] = b""
 
 

@@ -90,8 +90,7 @@ class Drawing:
                 sample.digests, sample.thresholds = replayer.digests, tested
                 sample.ledger.measure(**replayer.subject(tested))
             is_other = thresholds is not None and tested != sample.thresholds
-            has_threshold = bool(sample.thresholds)
-            changed = changed_parts(sample.digests, replayer.digests, has_threshold=has_threshold)
+            changed = changed_parts(sample.digests, replayer.digests)
             if changed := changed or ("thresholds" if is_other else ""):
                 raise InvalidConfig(
                     f"These parts have changed since batch {name!r} was sampled: {changed}. "
@@ -126,12 +125,7 @@ class Drawing:
         sample, head = await self.store.sample(), await self.reader.table.head()
         fresh = [at for at in sample.positions if at not in sample.ledger.spent]
         rows = [row for row in (await self.store.rows(fresh)).values() if row.results is None]
-        has_threshold = bool(sample.thresholds)
-        new = [
-            row
-            for row in rows
-            if changed_parts(row.digests, sample.digests, has_threshold=has_threshold)
-        ]
+        new = [row for row in rows if changed_parts(row.digests, sample.digests)]
         finished, has_answers = itertools.count(1), head.settings.answer_column is not None
 
         async def record(row: AuditRow, entry: Entry) -> None:
