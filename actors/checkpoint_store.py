@@ -189,7 +189,8 @@ class ClusterStore(RedisCheckpointStore):
         Raises:
             StoreUnavailable: The actor hangs or stays unavailable for `store_wait_s`.
         """
-        since, wait_s = time.monotonic(), self.limits.store_wait_s
+        since = time.monotonic()
+        wait_s = self.limits.store_wait_s
 
         async def send() -> Any:
             async with asyncio.timeout(_HANGS_AFTER_WAITS * wait_s):
@@ -198,7 +199,8 @@ class ClusterStore(RedisCheckpointStore):
         try:
             error = await retry(send, retry_on=PeerLost, delays_s=_RETRY_DELAYS_S, timeout_s=wait_s)
         except (PeerLost, TimeoutError) as lost:
-            name, waited_s = self._peer.name, time.monotonic() - since
+            name = self._peer.name
+            waited_s = time.monotonic() - since
             raise StoreUnavailable(
                 f"The store actor {name} could not be reached for {waited_s:.1f} s "
                 f"({str(lost) or 'it does not respond'}). Once it is available, resume the run if "

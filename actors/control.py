@@ -163,7 +163,8 @@ class RayMeter(Meter):
             for name, tags, value in distribution.samples():
                 self._ray(name, distribution.metric, tags).set(value, tags=tags)
         for key, series in list(self._series.items()):
-            metric, value = series.metric, series.value
+            metric = series.metric
+            value = series.value
             tags = dict(zip(metric.labels, series.labels, strict=True))
             if metric.kind == "gauge":
                 self._ray(metric.name, metric, tags).set(value, tags=tags)

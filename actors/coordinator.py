@@ -634,7 +634,8 @@ class CoordinatorActor(ControlledActor):
             self.subscriptions.forget_silent()
 
     def _log_lease_change(self, is_late: bool) -> None:
-        index, runs = self.settings.index, len(self.scheduler.runs)
+        index = self.settings.index
+        runs = len(self.scheduler.runs)
         if is_late:
             why = "the store does not respond, or this process was suspended"
             _log.warning(

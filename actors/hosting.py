@@ -194,7 +194,8 @@ class LoggedRuns:
         return record.task
 
     def _get_or_create(self, run_id: str, types: Sequence[Any]) -> _LoggedRun:
-        now, store = self._clock(), self.store
+        now = self._clock()
+        store = self.store
         with self._lock:
             run = self._runs.get(run_id)
             if run is None:
@@ -246,7 +247,8 @@ class LoggedRuns:
         while True:
             batch = self.store.read_blocking(state.run_id, state.index, _MAX_READ_RECORDS)
             for stored in batch:
-                position, before = state.index, state.head
+                position = state.index
+                before = state.head
                 record = decode_record(self.cipher.decrypt(state.run_id, position, stored, before))
                 state.apply(record, stored)
                 run.before = before
@@ -651,10 +653,8 @@ class RequestActor(ControlledActor):
         """Return the committed outputs of a request's run, backed by the cache and the log."""
         if self._runs is None:
             self._runs = LoggedRuns(self._opened, cipher_for(self._settings.encryption_key))
-        compiled, cached = (
-            request.definition,
-            None if request.cached is None else request.cached.committed,
-        )
+        compiled = request.definition
+        cached = None if request.cached is None else request.cached.committed
         return LoggedOutputs(
             request.message.run_id, compiled.plan, compiled.output_types, self._runs, cached
         )

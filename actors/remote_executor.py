@@ -68,9 +68,11 @@ class RemoteExecutor:
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """Send a step to the worker pool of its group."""
-        hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
+        hosted = run.hosted
+        trace = "" if run.trace is None else run.trace.dispatched(command)
         position = command.step % hosted.width
-        pool, is_isolated = self._pool_of(hosted.groups[position]), hosted.isolated[position]
+        pool = self._pool_of(hosted.groups[position])
+        is_isolated = hosted.isolated[position]
         # An isolated step sees no other run's data.
         task, parents, caching = self._inputs(run, command.step, None if is_isolated else pool)
         request = StepRequest(
@@ -149,10 +151,8 @@ class RemoteExecutor:
             self.on_answer(run, VerdictReturned(command.call, fault), command.step)
 
     def _request_verdict(self, run: LiveRun, command: Verify, losses: int) -> None:
-        ticket, trace = (
-            self._ticket(run, command, losses),
-            "" if run.trace is None else run.trace.asked(command),
-        )
+        ticket = self._ticket(run, command, losses)
+        trace = "" if run.trace is None else run.trace.asked(command)
         task, parents, caching = self._inputs(run, command.step, self._verifiers)
         self._verifiers.send(
             VerdictRequest(
@@ -178,7 +178,8 @@ class RemoteExecutor:
         self, run: LiveRun, step: int, caching_pool: Requests | None
     ) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...], Caching | None]:
         """Return the task, parent outputs and caching instruction to send with a request."""
-        state, parents = run.state, []
+        state = run.state
+        parents = []
         size = task_bytes = len(state.task.inputs) + len(state.task.goal)
         for parent in run.hosted.plan.parents(step):
             data = run.outputs.kept(parent)

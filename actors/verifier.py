@@ -100,10 +100,13 @@ class VerifierActor(RequestActor):
         message: VerdictRequest = request.message
         compiled: CompiledPipeline = request.definition
         outputs = self._outputs(request)
-        command, output = message.command, message.command.output
+        command = message.command
+        output = message.command.output
         permit = partial(self._permit, request) if self._settings.breaker else None
         running = request.running = RunningVerdict(command.call, command.allowance, permit)
-        task, parent_outputs, data = message.task, dict(message.parents), output.data
+        task = message.task
+        parent_outputs = dict(message.parents)
+        data = output.data
         if task is None or data is None or None in parent_outputs.values():
             task, parent_outputs = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:

@@ -356,10 +356,8 @@ class WorkerActor(RequestActor):
     def recorder(self, request: Request) -> CoordinatorRecorder:
         """Return a recorder that sends a step's calls to the coordinator of its run."""
         work: StepRequest = request.message
-        coordinator, children = (
-            partial(self._coordinator, request.client_queue.client),
-            partial(self._children, request),
-        )
+        coordinator = partial(self._coordinator, request.client_queue.client)
+        children = partial(self._children, request)
         return CoordinatorRecorder(coordinator, work.run_id, work.command.call, children)
 
     def _children(self, request: Request) -> ChildRuns:
@@ -407,7 +405,8 @@ class WorkerActor(RequestActor):
 
         The watchdog is a thread because the step may block the event loop.
         """
-        stopped, returned = threading.Event(), threading.Event()
+        stopped = threading.Event()
+        returned = threading.Event()
 
         def watch() -> None:
             # An outage stops the step's clock.

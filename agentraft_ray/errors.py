@@ -262,7 +262,8 @@ class OutputRejected(AgentRaftError):
             raise TypeError(f"blame must be the name of a step, got {type(blame).__name__}.")
         default = ErrorType.FORMAT if blame is None else ErrorType.CONTRADICTION
         # The journal records each attribute separately, and omits `fields` if it is large.
-        self.hint, self.error_type = str(hint or message), ErrorType(error_type or default)
+        self.hint = str(hint or message)
+        self.error_type = ErrorType(error_type or default)
         self.blame = blame
         super().__init__(
             message,

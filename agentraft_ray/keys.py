@@ -94,7 +94,8 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
     found = _NUMBER.search(written := written.lower())
     if found is None or _SCALED_MONEY.search(written):
         return None
-    before, after = written[: found.start()], written[found.end() :]
+    before = written[: found.start()]
+    after = written[found.end() :]
     if not _PROSE.fullmatch(before + after) or _QUALIFIER.search(f"{before}0{after}"):
         return None
     value = Fraction(found["digits"].replace(",", "")) / int(found["divisor"] or 1)

@@ -306,7 +306,8 @@ class ProviderLimits:
 
 def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str]) -> None:
     for field in fields(limits):
-        value, is_integer = getattr(limits, field.name), field.type == "int"
+        value = getattr(limits, field.name)
+        is_integer = field.type == "int"
         is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(
             value, bool
         )

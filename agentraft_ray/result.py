@@ -144,7 +144,8 @@ class StepRun:
 
     def __reduce__(self) -> Any:
         """Pickle the verdict and output by value, instead of the functions that load them."""
-        load_verdict, load = partial(_identity, self.verification), partial(_identity, self.output)
+        load_verdict = partial(_identity, self.verification)
+        load = partial(_identity, self.output)
         values = (
             self.index,
             self.name,
@@ -406,10 +407,8 @@ async def result_of(
         commits: The commits in its log.
         started: The value of `time.perf_counter()` when the run started.
     """
-    last, has_output = (
-        state.plan.size - 1,
-        state.finished is not None and state.finished.outcome == "succeeded",
-    )
+    last = state.plan.size - 1
+    has_output = state.finished is not None and state.finished.outcome == "succeeded"
     result = result_with(
         state,
         outputs,
@@ -431,7 +430,8 @@ async def complete(result: RunResult, state: RunState, calls: ReadableCalls) -> 
     """
     # Read the cost first, because that waits for cancelled children to end.
     if state.children or state.in_flight != FREE:
-        more, totals = await calls.unlogged_cost(state), result.totals
+        more = await calls.unlogged_cost(state)
+        totals = result.totals
         result.cost += more.cost.view()
         result.totals = replace(
             totals,
@@ -525,11 +525,9 @@ def status_result_of(state: RunState) -> RunResult:
         is_generated=state.has_generated,
     )
     if finished is None and state.parked is None:
-        result.status, result.error_kind, result.error_fields = (
-            "running",
-            "RunWaiting",
-            {"run_id": state.run_id, "reason": "running"},
-        )
+        result.status = "running"
+        result.error_kind = "RunWaiting"
+        result.error_fields = {"run_id": state.run_id, "reason": "running"}
     elif finished is None:
         reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
@@ -615,7 +613,8 @@ def _step_run(
             cost.view(),
             partial(outputs.value, step),
         )
-    proposal, load_verdict = state.of(step).proposal, None
+    proposal = state.of(step).proposal
+    load_verdict = None
     if history.error_type:
         load_verdict = partial(
             VerificationResult.fail,

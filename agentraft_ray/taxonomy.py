@@ -173,14 +173,16 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return self
         if self is FREE:
             return other
-        tokens, seconds = self.tokens + other.tokens, self.seconds + other.seconds
+        tokens = self.tokens + other.tokens
+        seconds = self.seconds + other.seconds
         if self.usd is None or other.usd is None:
             return Cost(tokens, None, seconds, self.usd_at_least + other.usd_at_least)
         return Cost(tokens, self.usd + other.usd, seconds)
 
     def less(self, part: Cost) -> Cost:
         """Return this cost minus `part`."""
-        tokens, seconds = self.tokens - part.tokens, self.seconds - part.seconds
+        tokens = self.tokens - part.tokens
+        seconds = self.seconds - part.seconds
         if self.usd is None or part.usd is None:
             return Cost(tokens, None, seconds, self.usd_at_least - part.usd_at_least)
         return Cost(tokens, self.usd - part.usd, seconds)

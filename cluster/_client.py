@@ -228,7 +228,8 @@ class CoordinatorClient:
 
     async def _flush(self) -> None:
         while self._queue:
-            batch, self._queue = self._queue[:_MAX_BATCH], self._queue[_MAX_BATCH:]
+            batch = self._queue[:_MAX_BATCH]
+            self._queue = self._queue[_MAX_BATCH:]
             try:
                 await self._submit(
                     [
@@ -241,7 +242,8 @@ class CoordinatorClient:
                 # The coordinator is unreachable, so fail the other batches now instead of timing
                 # out on each.
                 if self._channel is None:
-                    batch, self._queue = self._all_subscriptions(), []
+                    batch = self._all_subscriptions()
+                    self._queue = []
                 for queued in batch:
                     self._fail(queued, error)
 
@@ -270,10 +272,10 @@ class CoordinatorClient:
                     if queued.submission.task is not None:
                         self._fail(queued, error)
                     else:
-                        queued.submission, queued.is_unknown = (
-                            msgspec.structs.replace(queued.submission, definition=b""),
-                            False,
+                        queued.submission = msgspec.structs.replace(
+                            queued.submission, definition=b""
                         )
+                        queued.is_unknown = False
         return batch
 
     async def _submit(self, batch: Sequence[Subscription]) -> None:
@@ -576,7 +578,8 @@ class ClusterClient:
         self.controller = ray_session.peer(names.controller(self.name))
         self._is_elastic = "coordinator" in spec.elastic
         self._client = secrets.token_hex(8)
-        self._store, self._cipher = store, cipher
+        self._store = store
+        self._cipher = cipher
         self._coordinator_clients: list[CoordinatorClient] = []
         self._add_clients(spec.coordinators)
         self._refreshing: asyncio.Task[None] | None = None

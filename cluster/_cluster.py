@@ -301,7 +301,8 @@ class Cluster:
                 return
             self._client.is_closed = True
             self._leave_fleet()
-            stops, store = self._owned is not None or wait_s is not None, self._spec.store
+            stops = self._owned is not None or wait_s is not None
+            store = self._spec.store
             has_exited = False
             try:
                 self._client.background.run(self._client.disconnect(), timeout_s=_CLOSE_S)

@@ -54,7 +54,8 @@ class _Relay:
     def take_over(self) -> None:
         """Switch event delivery to the current event loop if the previous loop has stopped."""
         if not self._loop.is_running():
-            self._sink, self._loop = EventSink(self._hook), asyncio.get_running_loop()
+            self._sink = EventSink(self._hook)
+            self._loop = asyncio.get_running_loop()
             self._deliver()
 
     async def flush(self) -> None:
@@ -122,7 +123,8 @@ class ClusterConnection:
         hook: EventHook | None,
         on_waiting: OnWaiting | None,
     ) -> RunResult:
-        cluster, compiled = self.cluster, self._compiled
+        cluster = self.cluster
+        compiled = self._compiled
         with self._following(run_id):
             if task is None:
                 await self._client.check_pipeline_unchanged(run_id, compiled)

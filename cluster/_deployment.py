@@ -58,7 +58,8 @@ def own_name() -> str:
 
 def nearest() -> str:
     """Return the deployment to join without a name: this job's, the only one, or the default."""
-    found, own = running(), own_name()
+    found = running()
+    own = own_name()
     return own if own in found else found[0] if len(found) == 1 else names.DEFAULT
 
 
@@ -86,7 +87,9 @@ def _store_spec_of(settings: ClusterSettings) -> StoreSpec:
 
 def spec_of(settings: ClusterSettings) -> DeploymentSpec:
     """Describe a new deployment of the current Ray job."""
-    name, limits, key = settings.name or own_name(), limits_of(settings), settings.encryption_key
+    name = settings.name or own_name()
+    limits = limits_of(settings)
+    key = settings.encryption_key
     is_pinned = settings.colocate_control_plane
     control = partial(
         PoolSpec,
@@ -145,7 +148,8 @@ def _controller_place(*, is_named: bool) -> dict[str, Any]:
 
 def _on_this_machine() -> dict[str, float]:
     """Return the resources that keep actors beside the embedded store, or raise `InvalidConfig`."""
-    address, machines = ray_session.network_address(), ray_session.machines()
+    address = ray_session.network_address()
+    machines = ray_session.machines()
     if machines > 1 or (address and ray_session.expects_nodes()):
         problem = f"has {machines}" if machines > 1 else "is set up to add"
         raise InvalidConfig(
@@ -161,7 +165,8 @@ def start(spec: DeploymentSpec, *, is_detached: bool) -> object:
     Raises:
         InvalidConfig: The name is in use, or some node lacks the store or a secret.
     """
-    name, place = spec.shared.deployment, _controller_place(is_named=spec.is_named)
+    name = spec.shared.deployment
+    place = _controller_place(is_named=spec.is_named)
     if spec.is_named and re.fullmatch("job-[0-9a-f]{8}", name):
         raise InvalidConfig(f"The name {name!r} is reserved for a Ray job. Choose another name=.")
     if spec.shared.store.kind == "embedded":

@@ -66,7 +66,8 @@ class Fleet:
             InvalidConfig: The verifier cannot be loaded on the cluster, or one of its models cannot
                 start.
         """
-        reference, version = FleetVerifier(name), version_of(verifier)
+        reference = FleetVerifier(name)
+        version = version_of(verifier)
 
         def change(table: FleetTable) -> None:
             rollout = table.rollouts.get(name)
@@ -181,11 +182,14 @@ class Fleet:
     def _publish(
         self, change: Callable[[FleetTable], None], version: Version | None = None
     ) -> None:
-        applications, registry = self._applications, self._applications.registry
-        before, after = registry.read(), registry.read()
+        applications = self._applications
+        registry = self._applications.registry
+        before = registry.read()
+        after = registry.read()
         change(after)  # Reject it before any server starts.
         self._check(version.modules if version else ())
-        engines, old = version.engines if version else (), before.keys - after.keys
+        engines = version.engines if version else ()
+        old = before.keys - after.keys
         if version and (problem := _run(applications.manage("loading_problem", version.pickled))):
             raise InvalidConfig(problem)
 

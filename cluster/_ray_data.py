@@ -111,7 +111,9 @@ class RunPipeline:
             ),
             coordinator.connection,
         )
-        self._bookkeeping, self._known, self._job = stage.bookkeeping, stage.known, stage.job
+        self._bookkeeping = stage.bookkeeping
+        self._known = stage.known
+        self._job = stage.job
         self._allow = checked_risks(stage.allow)
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 

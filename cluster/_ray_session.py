@@ -306,7 +306,8 @@ def on_loopback() -> Iterator[None]:
     Otherwise Ray replaces the loopback address with the machine's address and listens on all
     interfaces.
     """
-    before, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
+    before = ray_constants.ENABLE_RAY_CLUSTER
+    ray_constants.ENABLE_RAY_CLUSTER = False
     try:
         yield
     finally:

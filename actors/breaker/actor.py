@@ -109,7 +109,8 @@ class BreakerActor(ControlledActor):
         self.bind_work_loop()
         await self._restore()
         request: SyncRequest = decode(data, SyncRequest)
-        breakers, now_s = self._breakers_of(request.policy), self._clock()
+        breakers = self._breakers_of(request.policy)
+        now_s = self._clock()
         generations = breakers.generations
         self._apply(breakers, request, now_s)
         probes = self._grant_probes(breakers, request, now_s)

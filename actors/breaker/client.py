@@ -257,12 +257,10 @@ class ClusterBreakers:
             reply = await self._call(batch, probes)
         finally:
             slow.cancel()
-        self._cache, self._cached_at_s, self._sending, self._is_available = (
-            reply,
-            self._clock(),
-            None,
-            True,
-        )
+        self._cache = reply
+        self._cached_at_s = self._clock()
+        self._sending = None
+        self._is_available = True
         self._pauses = dict(self._pending.pauses)
         self._answer_waiters(batch.waiters, reply.probes)
 

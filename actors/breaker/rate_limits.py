@@ -62,7 +62,8 @@ class LimiterSession:
 
     def channel_closed(self, error: PeerLost) -> None:
         """Withdraw the client's waiting requests, and then free its slots."""
-        reservations, self._reservations = self._reservations, {}
+        reservations = self._reservations
+        self._reservations = {}
         for reservation in sorted(
             reservations.values(), key=lambda queue: (bool(queue.entries), -queue.number)
         ):
@@ -127,7 +128,8 @@ class ClusterPermits(Permits):
             self._connecting = self._loop.create_task(self._connect())
 
     async def _connect(self) -> None:
-        peer, has_warned = self._peer(), False
+        peer = self._peer()
+        has_warned = False
         while self._numbers and self._channel is None:
             try:
                 self._channel = await peer.open_channel(self, self._was_connected)

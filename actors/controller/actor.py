@@ -174,7 +174,8 @@ class ControllerActor(ControlledActor):
 
     async def _group(self, group: str, existing: list[str]) -> ActorPool:
         if group not in self._groups:
-            name, spec = names.pool(self._name, "worker", group), self._spec.group_pool(group, None)
+            name = names.pool(self._name, "worker", group)
+            spec = self._spec.group_pool(group, None)
             self._groups[group] = await self._reconciler.add(name, spec, 0, existing)
         return self._groups[group]
 
@@ -210,7 +211,8 @@ class ControllerActor(ControlledActor):
         coordinators = self._pools["coordinator"].ready
         await asyncio.gather(*map(self._update, coordinators))
         for group, pool in list(self._groups.items()):
-            error, pool.error = pool.error, ""
+            error = pool.error
+            pool.error = ""
             for member in coordinators if error and not pool.ready else ():
                 await self._call(member, "fail_group", group, error)
         if len(coordinators) > self._saved.coordinators:
@@ -225,7 +227,8 @@ class ControllerActor(ControlledActor):
                     options = await self._call(coordinator, "group_options", group)
                     pool.spec = self._spec.group_pool(group, options)
         if not self._is_current(coordinator):
-            incarnation, routes = coordinator.statistics.get("incarnation"), self._routes()
+            incarnation = coordinator.statistics.get("incarnation")
+            routes = self._routes()
             arguments = routes.groups, routes.verifiers, routes.coordinators
             if await self._call(coordinator, "configure", *arguments):
                 self._published[coordinator.name] = incarnation, routes

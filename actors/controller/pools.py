@@ -66,7 +66,8 @@ class Sizer:
         self, spec: PoolSpec, ready: Sequence[Usage], waiting: int, now_s: float, idle_s: float
     ) -> int:
         """Return the wanted size, given the running actors and the requests that wait for one."""
-        needed, peaks = self._needed(spec, ready, waiting, now_s), self._peaks
+        needed = self._needed(spec, ready, waiting, now_s)
+        peaks = self._peaks
         while peaks and peaks[-1][1] <= needed:
             peaks.pop()
         peaks.append((now_s, needed))

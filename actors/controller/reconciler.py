@@ -32,7 +32,8 @@ _FLUSH_S = 5.0
 _PENDING_S = 20.0  # Ray also reports an actor as pending while its process starts.
 _CONTENDED_IDLE_S = 3.0
 _RESTART_PERIOD_S = 60.0
-_BACKOFF_S, _MAX_BACKOFF_S = 5.0, 300.0
+_BACKOFF_S = 5.0
+_MAX_BACKOFF_S = 300.0
 _MAX_OVERDUE_THREADS = 16
 _OVERDUE_DRAIN_S = 60.0
 
@@ -171,7 +172,8 @@ class PoolReconciler:
         self, name: str, spec: PoolSpec, size: int = 0, existing: Collection[str] = ()
     ) -> ActorPool:
         """Add a pool with an initial size, and adopt its members among the `existing` actors."""
-        now_s, members = self._clock(), dict[str, Member]()
+        now_s = self._clock()
+        members = dict[str, Member]()
         for actor in sorted(existing):
             if name in {actor, actor.rpartition("/")[0]}:
                 is_extra = spec.scaling == "load" and len(members) >= max(1, spec.min_size)
@@ -202,16 +204,19 @@ class PoolReconciler:
     # --- Health ---
 
     async def _check(self, pool: ActorPool, member: Member, poll_s: float) -> None:
-        statistics, was_polled = None, member.poll is not None
+        statistics = None
+        was_polled = member.poll is not None
         if member.poll is not None and member.poll.done():
-            statistics, member.poll = member.poll.result(), None
+            statistics = member.poll.result()
+            member.poll = None
         if statistics is not None:
             await self._responded(pool, member, statistics)
         elif was_polled:
             await self._silent(pool, member)
         if member.name not in pool.members:
             return
-        now_s, is_evicted = self._clock(), member.node in self._draining
+        now_s = self._clock()
+        is_evicted = member.node in self._draining
         if is_evicted and member.leaves_by_s is None and not pool.spec.is_pinned:
             _log.warning("%s is moving, because its node is draining.", member.name)
             member.leaves_by_s = math.inf
@@ -242,11 +247,13 @@ class PoolReconciler:
         return None
 
     async def _responded(self, pool: ActorPool, member: Member, statistics: Statistics) -> None:
-        before, now_s = member.statistics, self._clock()
+        before = member.statistics
+        now_s = self._clock()
         is_same = before.get("incarnation") == statistics["incarnation"]
         if not (is_same and member.node):
             member.node = (await self._platform.process(member.name)).node
-        member.statistics, member.seen_at_s = statistics, now_s
+        member.statistics = statistics
+        member.seen_at_s = now_s
         member.is_pending = member.is_reported = False
         requests = int(member.number("running") + member.number("queued"))
         is_idle = bool(member.number("draining")) and not requests
@@ -269,7 +276,8 @@ class PoolReconciler:
             member.leaves_by_s = member.leaves_by_s or math.inf
 
     async def _silent(self, pool: ActorPool, member: Member) -> None:
-        process, now_s = await self._platform.process(member.name), self._clock()
+        process = await self._platform.process(member.name)
+        now_s = self._clock()
         if process.state == "dead":
             _log.warning("%s has ended. %s", member.name, process.error)
             await self.remove(pool, member)
@@ -279,7 +287,9 @@ class PoolReconciler:
                 self._back_off(pool)
             return
         if member.is_pending != (process.state == "pending"):
-            member.is_pending, member.seen_at_s, member.node = not member.is_pending, now_s, ""
+            member.is_pending = not member.is_pending
+            member.seen_at_s = now_s
+            member.node = ""
         silent_s = now_s - member.seen_at_s
         timeout_s = pool.spec.timeout_s if member.node else self._supervision.startup_timeout_s
         if not member.is_pending and silent_s >= timeout_s:
@@ -298,7 +308,8 @@ class PoolReconciler:
     async def _restart(self, member: Member, why: str) -> None:
         _log.warning("%s is being restarted, because %s.", member.name, why)
         await self._platform.kill(member.name, restart=True)
-        member.seen_at_s, member.node = self._clock(), ""
+        member.seen_at_s = self._clock()
+        member.node = ""
 
     async def _restarted(self, pool: ActorPool, member: Member) -> None:
         _log.warning("%s was restarted.", member.name)
@@ -322,7 +333,8 @@ class PoolReconciler:
     # --- Size ---
 
     async def _resize(self, pool: ActorPool, idle_s: float) -> None:
-        spec, now_s = pool.spec, self._clock()
+        spec = pool.spec
+        now_s = self._clock()
         usages = [member.usage for member in pool.ready]
         size = pool.sizer.size(spec, usages, pool.waiting, now_s, idle_s)
         members = sorted(
@@ -342,7 +354,8 @@ class PoolReconciler:
                 self._back_off(pool)
 
     async def _create(self, pool: ActorPool, options: Mapping[str, Any]) -> None:
-        spec, name = pool.spec, pool.name
+        spec = pool.spec
+        name = pool.name
         if spec.scaling != "single":
             numbered = (f"{pool.name}/{number}" for number in itertools.count())
             name = next(free for free in numbered if free not in pool.members)

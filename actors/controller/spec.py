@@ -31,7 +31,9 @@ MAX_POOL_SIZE = 256
 # An import path, so that workers load this package only when a step starts a child run.
 _WRAP = "agentraft_ray.cluster._child_runs:wrap_on"
 _ISOLATED_GRACE_S = 2.0
-_STORE, _KEY, _NOTIFY = "AGENTRAFT_STORE", "AGENTRAFT_ENCRYPTION_KEY", "AGENTRAFT_NOTIFY"
+_STORE = "AGENTRAFT_STORE"
+_KEY = "AGENTRAFT_ENCRYPTION_KEY"
+_NOTIFY = "AGENTRAFT_NOTIFY"
 
 
 class DeploymentSpec(msgspec.Struct, frozen=True):
@@ -87,7 +89,8 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
 
     def group_pool(self, group: str, options: dict[str, Any] | None) -> PoolSpec:
         """Return the pool of a worker group whose steps have these Ray options."""
-        default, (least, most) = self.pools["worker"], self.group_sizes
+        default = self.pools["worker"]
+        least, most = self.group_sizes
         if not names.is_exclusive(group):
             options = options and (default.options or {}) | options
             return replace(default, min_size=least, max_size=most or MAX_POOL_SIZE, options=options)
@@ -100,8 +103,10 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
 
     def arguments(self, name: str) -> tuple[object, ...]:
         """Return the constructor arguments of an actor."""
-        shared, (deployment, role, *rest) = self.shared, name.split("/")
-        store, key = encode(shared.store), shared.encryption_key.encode() or None
+        shared = self.shared
+        deployment, role, *rest = name.split("/")
+        store = encode(shared.store)
+        key = shared.encryption_key.encode() or None
         breaker = names.breaker(deployment)
         controller = names.controller(deployment) if self.is_named else ""
         settings: msgspec.Struct

@@ -20,7 +20,8 @@ _PINGS = 3  # Counting pings instead of seconds ignores a suspension of the whol
 
 async def watch_controller(controller: Peer, timeout_s: float, startup_timeout_s: float) -> None:
     """Restart the controller whenever it is silent or its work loop is blocked for `timeout_s`."""
-    interval_s, left_s = timeout_s / _PINGS, timeout_s
+    interval_s = timeout_s / _PINGS
+    left_s = timeout_s
     while True:
         left_s -= interval_s
         try:

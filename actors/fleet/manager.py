@@ -76,7 +76,8 @@ class _Model:
 
     def fail(self, error: str) -> None:
         _log.warning("%s", error)
-        self.error, self.start_errors = error, []
+        self.error = error
+        self.start_errors = []
         # A run that missed the error would start the model again, and wait again.
         self.retry_at_s = time.monotonic() + max(_RETRY_AFTER_S, self.demand.return_s)
         self.demand.expire(math.inf)
@@ -244,7 +245,8 @@ class FleetManager:
         model.application = application
         if application is None or application.is_deleting:
             model.applied = None
-        before, model.starting_since_s = model.starting_since_s, {}
+        before = model.starting_since_s
+        model.starting_since_s = {}
         for replica in model.replicas:
             if replica.state == "starting":
                 model.starting_since_s[replica.name] = before.get(replica.name, time.monotonic())
@@ -265,7 +267,8 @@ class FleetManager:
         model.demand.expire(now_s)
         scaling = model.demand.scaling()
         if scaling is not None:
-            model.server, model.wanted_at_s = model.demand.engines[-1].server, now_s
+            model.server = model.demand.engines[-1].server
+            model.wanted_at_s = now_s
             if now_s >= model.retry_at_s:
                 model.error = ""
         if model.application is not None and model.application.is_deleting:
@@ -293,7 +296,8 @@ class FleetManager:
     # --- Status ---
 
     def _status(self, model: _Model) -> ModelStatus:
-        server, (state, message) = model.server, self._state(model)
+        server = model.server
+        state, message = self._state(model)
         return ModelStatus(
             server.model,
             tuple(sorted({engine.adapter for engine in model.demand.engines} - {""})),
@@ -309,7 +313,8 @@ class FleetManager:
     def _replica_states(self, model: _Model) -> dict[str, int]:
         gpus = serving.gpus_of(model.server, self._cluster_gpus)
         free = self._cluster_gpus - sum(other.held_gpus for other in self._models.values())
-        now_s, states = time.monotonic(), Counter[str]()
+        now_s = time.monotonic()
+        states = Counter[str]()
         for replica in model.replicas:
             state = "running" if replica.state in _SERVING else replica.state
             if state == "starting" and not replica.node:
@@ -321,7 +326,8 @@ class FleetManager:
         return dict(states)
 
     def _state(self, model: _Model) -> tuple[ModelState, str]:
-        name, replicas = model.server.model, self._replica_states(model)
+        name = model.server.model
+        replicas = self._replica_states(model)
         if model.error:
             return "failed", model.error
         if model.demand.is_displaced:

@@ -173,7 +173,8 @@ class FleetMember:
 
     def _is_saturated(self, engine: EngineSettings) -> bool:
         """Return True if this actor has more open requests than the engine's servers should."""
-        depth, scaling = self._use.depth(engine.key), engine.scaling
+        depth = self._use.depth(engine.key)
+        scaling = engine.scaling
         return depth > scaling.target_queue_depth * scaling.max_replicas
 
     def _record(self, rollout: Rollout, outcome: str, *disagreements: Disagreement) -> str:
@@ -200,7 +201,8 @@ class FleetMember:
                 return
             now = time.monotonic()
             table = await runtime_threads.run(lambda: self._applications.registry.read(self._table))
-            self._table, self._read_at = table, now
+            self._table = table
+            self._read_at = now
             self._versions = {
                 pickled: self._versions.get(pickled)
                 or asyncio.create_task(runtime_threads.run(load_verifier, pickled))

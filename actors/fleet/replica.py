@@ -52,7 +52,8 @@ class Replica:
         self._registry = registry
         self._name = ray.get_runtime_context().get_actor_name() or ""
         self._gauges: dict[str, Gauge] = {}
-        self._depth, self._area = 0, 0.0
+        self._depth = 0
+        self._area = 0.0
         self._changed_at = self._reported_at = time.monotonic()
         self._reporter = asyncio.create_task(
             repeat(self._report, every_s=_REPORT_S, name="report metrics", retry_on=Exception)
@@ -85,7 +86,8 @@ class Replica:
         """Return the mean number of open requests since the previous call."""
         self._change_depth(0)
         mean = self._area / max(1e-9, self._changed_at - self._reported_at)
-        self._area, self._reported_at = 0.0, self._changed_at
+        self._area = 0.0
+        self._reported_at = self._changed_at
         return {"depth": mean}
 
     def __del__(self) -> None:
@@ -112,7 +114,8 @@ class Replica:
     def _change_depth(self, change: int) -> None:
         now = time.monotonic()
         self._area += self._depth * (now - self._changed_at)
-        self._depth, self._changed_at = self._depth + change, now
+        self._depth = self._depth + change
+        self._changed_at = now
 
     async def _exit_with_server(self) -> None:
         """End this process when the server fails, so that requests go to other replicas at once."""

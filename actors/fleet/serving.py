@@ -46,12 +46,14 @@ _DEPLOYMENT = "model"
 _QUIET = {"enable_access_log": False, "log_level": "WARNING"}
 # By default, Ray Serve spreads shares of a GPU over the nodes, so that no whole GPU stays free.
 _PACKING = {"runtime_env": {"env_vars": {"RAY_SERVE_USE_PACK_SCHEDULING_STRATEGY": "1"}}}
-_DRAIN_POLL_S, _DRAIN_TIMEOUT_S = 0.5, 120.0
+_DRAIN_POLL_S = 0.5
+_DRAIN_TIMEOUT_S = 120.0
 _HEALTH_CHECK_S = 2.0
 # Requests queue in vLLM. Once Ray Serve has found a replica full, it can leave most of its slots
 # idle while requests wait. Batches and verifier actors limit the requests that they send.
 _MAX_ONGOING_REQUESTS = 16_384
-_METRICS_INTERVAL_S, _LOOK_BACK_S = 1.0, 3.0
+_METRICS_INTERVAL_S = 1.0
+_LOOK_BACK_S = 3.0
 
 
 class ReplicaActor(NamedTuple):

@@ -75,7 +75,8 @@ class CallClient:
     def channel_closed(self, error: AgentRaftError) -> None:
         """Fail all open calls."""
         self.is_lost = True
-        results, self._results = self._results, {}
+        results = self._results
+        self._results = {}
         for result in results.values():
             if not result.cancelled():
                 result.set_exception(PeerLost(str(error), peer=self._name))

@@ -174,7 +174,9 @@ class Pool:
 
     def fail_waiting(self, why: str) -> None:
         """Fail the requests that have not been sent."""
-        requests, self.queue, self.alone = [*self.queue, *self.alone], deque(), deque()
+        requests = [*self.queue, *self.alone]
+        self.queue = deque()
+        self.alone = deque()
         self.on_replies([_failure_reply(request, why) for request in requests])
 
     def release(self, run_id: str) -> None:
@@ -302,10 +304,13 @@ class Pool:
         capacity = {peer: min(max_load - peer.load(), peer.capacity, MAX_BATCH) for peer in holders}
         others = []
         for _ in range(min(len(self.queue), sum(min(peer.capacity, MAX_BATCH) for peer in free))):
-            request, best, most = self.queue.popleft(), None, 0
+            request = self.queue.popleft()
+            best = None
+            most = 0
             for peer in holders if request.caching is not None else ():
                 if capacity[peer] > 0 and (size := peer.cache.bytes_held(request)) > most:
-                    best, most = peer, size
+                    best = peer
+                    most = size
             if best is None:
                 others.append(request)
             else:
@@ -504,11 +509,14 @@ class PoolPeer:
         except AgentRaftError as error:
             self._lost(error)
             return
-        must_confirm, self._had_channel = self._had_channel, True
+        must_confirm = self._had_channel
+        self._had_channel = True
         # Confirm after connecting, because a later successor closes the new channel.
         if must_confirm:
             await self.pool.confirm()
-        requests, self._unsent, self._unacknowledged = self._unsent, None, 0
+        requests = self._unsent
+        self._unsent = None
+        self._unacknowledged = 0
         if requests:
             self._send(requests)
         self.pool.wake()
@@ -552,7 +560,8 @@ class PoolPeer:
             raise PeerLost(f"actor {self.name} does not respond", peer=self.name) from None
 
     def _take_replies(self) -> None:
-        replies, self._replies = self._replies or [], None
+        replies = self._replies or []
+        self._replies = None
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
@@ -599,7 +608,8 @@ class PoolPeer:
         if self._is_paused:
             return
         self._is_paused = True
-        timings, now = self.pool.timings, time.monotonic()
+        timings = self.pool.timings
+        now = time.monotonic()
         if why:
             was_long_ago = now - self._paused_until > timings.max_rest_s
             self._last_pause_s = (
@@ -695,7 +705,8 @@ class PoolPeer:
         """
         if self.open:
             await self._cancel(list(self.open))
-            lost, self.open = list(self.open.values()), {}
+            lost = list(self.open.values())
+            self.open = {}
             self._cancelled.clear()
             self.pool.on_lost(lost)
         self.pool.wake()

@@ -125,7 +125,9 @@ class ClientQueue(Generic[R]):
         if self._next_flush is not None:
             self._next_flush.cancel()
         batch = ReplyBatch(self._unacknowledged, self._replies)
-        self._replies, self._unacknowledged, self._next_flush = [], 0, None
+        self._replies = []
+        self._unacknowledged = 0
+        self._next_flush = None
         self._channel.send(encode(batch))
 
     def _beat(self) -> None:
@@ -196,6 +198,7 @@ class RequestServer(Generic[R]):
     def drop(self, queue: ClientQueue[R]) -> None:
         """Cancel a client's requests and close its channel."""
         del self._queues[queue.client]
-        requests, queue.open = queue.open, {}
+        requests = queue.open
+        queue.open = {}
         self._forget(requests.values())
         queue.close()

@@ -48,7 +48,8 @@ class CachedRun:
 
     def add(self, digest: bytes, data: bytes) -> bool:
         """Cache an output if there is capacity, and return whether it is cached."""
-        cache, size = self.cache, len(data) + _ENTRY_BYTES
+        cache = self.cache
+        size = len(data) + _ENTRY_BYTES
         if cache is None:
             return False
         if digest not in self._outputs and cache.size + size <= MAX_BYTES:
@@ -128,7 +129,8 @@ class CacheIndex:
 
         The data that stays in the request is recorded as sent.
         """
-        caching, run_id = request.caching, request.run_id
+        caching = request.caching
+        run_id = request.run_id
         assert caching is not None
         if self._entry(request) is None:
             self.evict(run_id)  # The peer may hold another version of the run.
@@ -147,7 +149,8 @@ class CacheIndex:
         if isinstance(request, VerdictRequest):
             self._note(entry, request.command.output.digest, request.command.output.size)
         if self._evicted:
-            caching, self._evicted = replace(caching, evicted=tuple(self._evicted)), []
+            caching = replace(caching, evicted=tuple(self._evicted))
+            self._evicted = []
         return replace(request, task=task, parents=tuple(parents), caching=caching)
 
     def add(self, request: StepRequest | VerdictRequest, digest: bytes, size: int) -> None:
@@ -162,7 +165,8 @@ class CacheIndex:
             self._evicted.append(run_id)
 
     def _entry(self, request: StepRequest | VerdictRequest) -> _IndexEntry | None:
-        entry, caching = self._runs.get(request.run_id), request.caching
+        entry = self._runs.get(request.run_id)
+        caching = request.caching
         return (
             entry
             if entry is not None and caching is not None and entry.version == caching.version

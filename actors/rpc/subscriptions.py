@@ -55,7 +55,8 @@ class _Outbox:
         self.channel.send(encode(self.notifications[:_MAX_BATCH]))
         del self.notifications[:_MAX_BATCH]
         self.unacknowledged += 1
-        self.sent_at, self._is_flush_due = self._clock(), False
+        self.sent_at = self._clock()
+        self._is_flush_due = False
         self.flush_soon()
 
 

@@ -355,16 +355,18 @@ class _Job:
         deployment: ClusterSettings,
         **limits: Any,
     ) -> None:
-        self._verifier, self._settings, self._prompt = verifier, settings, prompt
-        self._name, self._output, self._printer, self._deployment = (
-            name,
-            output,
-            printer,
-            deployment,
-        )
-        self.allow, self._is_dry = allow, dry_run
+        self._verifier = verifier
+        self._settings = settings
+        self._prompt = prompt
+        self._name = name
+        self._output = output
+        self._printer = printer
+        self._deployment = deployment
+        self.allow = allow
+        self._is_dry = dry_run
         self._on_cluster = on_cluster
-        self._overwrite, self._columns = overwrite, columns or None
+        self._overwrite = overwrite
+        self._columns = columns or None
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
 
@@ -392,20 +394,17 @@ class _Job:
                     opened.check_export(self._output, overwrite=self._overwrite)
                 )
             try:
-                (status, causes, report), is_interrupted = (
-                    coordinator.connection.block_on(self._run(opened, start)),
-                    False,
-                )
+                status, causes, report = coordinator.connection.block_on(self._run(opened, start))
+                is_interrupted = False
             except KeyboardInterrupt:
                 try:
-                    (status, causes, report), is_interrupted = (
-                        coordinator.connection.block_on(_summary(opened)),
-                        True,
-                    )
+                    status, causes, report = coordinator.connection.block_on(_summary(opened))
+                    is_interrupted = True
                 except BatchNotFound:
                     raise KeyboardInterrupt from None
             if self._prompt is not None:
-                client, version = coordinator.client, coordinator.compiled.version
+                client = coordinator.client
+                version = coordinator.compiled.version
                 coordinator.connection.block_on(
                     keep_prompt(client, self._name, version, self._prompt)
                 )
@@ -456,10 +455,8 @@ class _Job:
     @contextmanager
     def _warnings(self) -> Iterator[None]:
         """Limit repeated warnings and tracebacks, unless the user has configured logging."""
-        logger, handler = (
-            logging.getLogger("agentraft_ray"),
-            _FirstWarnings(self._printer, self._line),
-        )
+        logger = logging.getLogger("agentraft_ray")
+        handler = _FirstWarnings(self._printer, self._line)
         if not logger.hasHandlers():
             logger.addHandler(handler)
         try:
@@ -545,7 +542,8 @@ class _FirstWarnings(logging.Handler):
 
     def __init__(self, printer: Printer, line: ProgressLine | None) -> None:
         super().__init__(logging.WARNING)
-        self._printer, self._line = printer, line
+        self._printer = printer
+        self._line = line
         self._counts = Counter[tuple[str, int]]()
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -632,7 +630,8 @@ def status_command(
         return _list_batches(printer, deployment)
 
     async def read(client: Client) -> _Summary:
-        opened, line = AsyncBatch(client, name), ProgressLine()
+        opened = AsyncBatch(client, name)
+        line = ProgressLine()
         while wait and (status := await opened.status(refresh=False)).state == "running":
             line.update(progress_text(status), status.done, status.total)
             await asyncio.sleep(_POLL_S)
@@ -836,7 +835,8 @@ def _print_status(
 
 
 def _advice(status: BatchStatus) -> Iterator[str]:
-    name, store = status.name, store_suffix()
+    name = status.name
+    store = store_suffix()
     if status.state in ("paused", "interrupted"):
         yield "To continue: repeat the command or the program that started the batch."
     if status.failed and _has_failures(status):

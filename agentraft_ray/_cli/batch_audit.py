@@ -141,7 +141,8 @@ async def _audit(
     else:
         coordinator = await importable_coordinator(client, name)
     known = await _read_answers(client, name, *answers) if answers else {}
-    audit, line = Audit(coordinator or client, name), ProgressLine()
+    audit = Audit(coordinator or client, name)
+    line = ProgressLine()
     await audit.draw(
         coordinator if all_voters else None,
         compare=import_object(compare) if compare else None,
@@ -172,7 +173,8 @@ async def _coordinator(
     from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
 
     add_project_to_path()
-    last, prompt = await last_definition(client, name), await last_prompt(client, name)
+    last = await last_definition(client, name)
+    prompt = await last_prompt(client, name)
     if last is None or not (found := pipeline or (prompt or last).pipeline):
         raise InvalidConfig(
             f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "

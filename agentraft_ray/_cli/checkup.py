@@ -159,11 +159,9 @@ def _server(store: RedisCheckpointStore) -> Iterator[Check]:
 
 
 def _memory(info: dict[str, Any]) -> Iterator[Check]:
-    policy, limit, used = (
-        info.get("maxmemory_policy"),
-        info.get("maxmemory", 0),
-        info.get("used_memory", 0),
-    )
+    policy = info.get("maxmemory_policy")
+    limit = info.get("maxmemory", 0)
+    used = info.get("used_memory", 0)
     if policy not in {None, "noeviction"}:
         fix = "run `CONFIG SET maxmemory-policy noeviction`, or use a separate server for AgentRaft"
         yield Check(
@@ -185,7 +183,8 @@ def _memory(info: dict[str, Any]) -> Iterator[Check]:
 
 
 def _appendonly(settings: dict[str, str]) -> Iterator[Check]:
-    aof, fsync = settings.get("appendonly"), settings.get("appendfsync")
+    aof = settings.get("appendonly")
+    fsync = settings.get("appendfsync")
     if aof is None:
         return
     if (aof, fsync) == ("yes", "always"):

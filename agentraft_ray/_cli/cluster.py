@@ -287,8 +287,11 @@ def status(
     with _connect(deployment, name, address) as found:
         from agentraft_ray.actors.controller.ray_platform import actor_names  # noqa: PLC0415 - needs Ray
 
-        name, stats, fleet = found.name, found.stats(), found.fleet.status()
-        actors, store = actor_names(name), found.new_store().location
+        name = found.name
+        stats = found.stats()
+        fleet = found.fleet.status()
+        actors = actor_names(name)
+        store = found.new_store().location
     if printer.as_json:
         printer.document({"name": name, "actors": stats, "fleet": fleet})
         return

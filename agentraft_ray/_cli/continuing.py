@@ -45,7 +45,8 @@ class DecidedRuns:
     async def continue_all(self) -> None:
         """Run the noted runs until they end or wait. Runs with a live owner stay noted."""
         async with self._turn:
-            store, groups = self._client.store, dict[str, str]()
+            store = self._client.store
+            groups = dict[str, str]()
             noted = list(self._waiting)
             self._waiting.clear()
             try:
@@ -80,7 +81,8 @@ class DecidedRuns:
             )
 
     def _coordinator(self, compiled: CompiledPipeline) -> Coordinator:
-        logs, lease_ttl_s = self._client.logs, self._client.lease_ttl_s
+        logs = self._client.logs
+        lease_ttl_s = self._client.lease_ttl_s
         return coordinator_of(compiled, logs.store, logs.cipher, lease_ttl_s=lease_ttl_s)
 
     async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
@@ -101,7 +103,8 @@ class DecidedRuns:
             if compiled and compiled.plan.fingerprint != fingerprint:
                 raise InvalidConfig("Its pipeline has changed.")
             return compiled
-        head, prompt = await BatchTable(client.logs, name).head(), await last_prompt(client, name)
+        head = await BatchTable(client.logs, name).head()
+        prompt = await last_prompt(client, name)
         if head.pause is not None and not await client.has_ended(run_id):
             raise InvalidConfig("Its batch is paused.")
         definition = await last_definition(client, name)

@@ -249,10 +249,8 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     earlier = (
         None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
     )
-    name, retries = (
-        options["name"] or new_name(),
-        {} if options["max_retries"] is None else {"max_retries": options["max_retries"]},
-    )
+    name = options["name"] or new_name()
+    retries = {} if options["max_retries"] is None else {"max_retries": options["max_retries"]}
     work = resolve_pipeline(options["pipeline"], options["verifier"], RunOptions(retries))
     compile_pipeline = partial(load_pipeline, work.pipeline, work.verifier, work.settings)
     on_cluster = options["on_cluster"]

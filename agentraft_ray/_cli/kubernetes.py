@@ -111,7 +111,8 @@ def render(files: tuple[Path, ...], output_dir: Path | None, secrets: bool) -> N
 
 
 def _read(files: tuple[Path, ...]) -> tuple[AgentRaftCluster, list[AgentRaftBatch]]:
-    clusters, batches = [], []
+    clusters = []
+    batches = []
     for file in files:
         for document in _from_yaml(file):
             kind = document.get("kind") if isinstance(document, dict) else type(document).__name__

@@ -220,7 +220,8 @@ def _with_fields(
     table: Mapping[str, Any], options: Sequence[str], kind: type, number: type, flag: str
 ) -> dict[str, Any]:
     """Return a dict of dataclasses with the ``NAME.FIELD=N`` options applied."""
-    entries, known = {name: asdict(entry) for name, entry in table.items()}, fields(kind)
+    entries = {name: asdict(entry) for name, entry in table.items()}
+    known = fields(kind)
     names = [field.name for field in known]
     for option in options:
         key, _, value = option.rpartition("=")
@@ -392,7 +393,8 @@ def applicable_options(
     options: Mapping[str, Any], names: Iterable[str], subject: str
 ) -> dict[str, Any]:
     """Return the named options, or raise UsageError if another of `options` was passed."""
-    ctx, selected = click.get_current_context(), {name: options[name] for name in names}
+    ctx = click.get_current_context()
+    selected = {name: options[name] for name in names}
     for option in ctx.command.params:
         name = option.name or ""
         is_passed = ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE

@@ -214,7 +214,8 @@ async def list_items(
         printer.document(page)
         return
     for entry in page.entries:  # A table would cut the ids.
-        wait, row = entry.wait, f"  row {entry.row_id}" if entry.row_id else ""
+        wait = entry.wait
+        row = f"  row {entry.row_id}" if entry.row_id else ""
         about = abbreviated(entry.finding or wait.question or entry.goal, 100)
         if order == "score" and entry.score is not None:
             row += f"  score {entry.score:.2f}"
@@ -530,7 +531,8 @@ async def _decide_rows(
 ) -> list[str]:
     if cause in CAUSES:
         raise click.UsageError("--cause must be a cause of `batch status`, such as approval:reply.")
-    opened, table = AsyncBatch(client, batch), BatchTable(client.logs, batch)
+    opened = AsyncBatch(client, batch)
+    table = BatchTable(client.logs, batch)
     decide = opened.reject if choice == "reject" else opened.accept
     number = await decide(step, by=by, note=note, cause=cause, ids=rows or None)
     printer.result({"rows": number}, f"{choice.title()}ed {count(number, 'row')}.")

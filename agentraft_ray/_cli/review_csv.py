@@ -130,7 +130,8 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
 
 
 def _cells(item: ReviewItem) -> dict[str, str]:
-    wait, output = item.wait, item.output
+    wait = item.wait
+    output = item.output
     shown = output.text if output else ""
     draft = wait.invalid_edit.text if wait.invalid_edit else ""
     if draft and isinstance(item.merged, str):
@@ -179,7 +180,9 @@ def _fitted(text: str) -> str:
 
 async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
     """Apply the decisions in a file. If any is invalid, raise InvalidConfig and apply none."""
-    report, problems, seen = ImportReport(), list[str](), set[str]()
+    report = ImportReport()
+    problems = list[str]()
+    seen = set[str]()
     valid: list[tuple[str, Decision, str]] = []
     for number, row in _decided_rows(path):
         name = _unescaped(row["id"])

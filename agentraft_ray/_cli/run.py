@@ -315,7 +315,8 @@ def _execute(
     If `definition` has no pipeline, each run uses the pipeline that the store has recorded.
     """
     hook = None if quiet or printer.as_json else _print_event
-    results, interrupted = list[RunResult](), False
+    results = list[RunResult]()
+    interrupted = False
     with (
         only_results_on_stdout(),
         as_ctrl_c(signal.SIGINT),  # A background job starts with this signal ignored.
@@ -436,7 +437,8 @@ def _print_result(printer: Printer, result: RunResult) -> None:
         f"{result.run_id} {result.status}: verified {verified}, "
         f"{count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"
     )
-    name, store = result.run_id, store_suffix()
+    name = result.run_id
+    store = store_suffix()
     if result.status in ("failed", "cancelled"):
         printer.note(f"To retry from the failed step: agentraft retry {name}{store}")
     for kind in sorted({wait.cause or wait.kind for wait in result.waits} & _DECISIONS.keys()):

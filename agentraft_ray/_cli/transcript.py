@@ -77,7 +77,8 @@ def highlighted(text: str, ranges: Sequence[tuple[int, int]]) -> str:
 
     Control characters are escaped. The highlighting appears only in a terminal.
     """
-    pieces, end = [], 0
+    pieces = []
+    end = 0
     for start, stop in ranges:
         marked = [
             click.style(line, fg="red", reverse=True)

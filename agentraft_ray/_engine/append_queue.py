@@ -20,7 +20,8 @@ R = TypeVar("R", bound=ActiveRun)
 _MAX_IN_FLIGHT = 2
 # While one batch is in flight, a second batch is sent once it has this many appends or has waited
 # this long. Otherwise it is sent when the first batch returns.
-_GATHER_RUNS, _GATHER_S = 64, 0.02
+_GATHER_RUNS = 64
+_GATHER_S = 0.02
 # The number of event loop iterations that a new batch needs to reach its socket.
 _ROUNDS_TO_SEND = 2
 

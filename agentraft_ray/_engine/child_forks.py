@@ -26,8 +26,11 @@ async def fork_child(
     logs: RunLogs, compiled: CompiledPipeline, child: ChildRequest, revision: Revision
 ) -> bool:
     """Create `child` as a fork unless it exists. Return False if its origin keeps its result."""
-    origin, plan = await logs.fold(revision.origin), compiled.plan
-    at, recall, changed = plan.size - 1, None, set[int]()
+    origin = await logs.fold(revision.origin)
+    plan = compiled.plan
+    at = plan.size - 1
+    recall = None
+    changed = set[int]()
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
     if not task.note and origin.task.note in revision.parent_note:  # It has not been replaced.
@@ -49,7 +52,8 @@ async def fork_child(
         elif origin.plan.fingerprint == plan.fingerprint and not origin.started_children:
             return False
         else:  # The changed steps have no output that can be checked.
-            at, changed = plan.roots[0], set(range(plan.size))
+            at = plan.roots[0]
+            changed = set(range(plan.size))
         task = replace(task, hint=origin.task.hint, note=origin.task.note)
     elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:

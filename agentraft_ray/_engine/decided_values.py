@@ -30,7 +30,8 @@ async def may_continue(
     if not compiled.only_commits:
         return True
     inbox = [command_event(run_id, one, logs.cipher) for one in await logs.store.inbox(run_id)]
-    state, now = await logs.fold(run_id), time.time()
+    state = await logs.fold(run_id)
+    now = time.time()
     machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
     machine.start(now)
     for command in (*inbox, *held):

@@ -87,7 +87,8 @@ async def store_definition(
     name = document_name(fingerprint)
     if (stored := await store.document(name)) == data:
         return
-    old, new = _decoded(stored), _decoded(data)
+    old = _decoded(stored)
+    new = _decoded(data)
     if old and new and old.pipeline != new.pipeline:
         await store.put_document(name + _AMBIGUOUS, b"1")
     if replaces or old is None:
@@ -180,7 +181,8 @@ def application_modules(first: list[str]) -> list[str]:
 def _modules_of_application(loaded: tuple[str, ...], packages: frozenset[str]) -> tuple[str, ...]:
     found = []
     for name in loaded:
-        module, package = sys.modules.get(name), name.partition(".")[0]
+        module = sys.modules.get(name)
+        package = name.partition(".")[0]
         # Attribute access would load a lazy module.
         if type(module) is not ModuleType or package in sys.stdlib_module_names:
             continue

@@ -116,7 +116,8 @@ class LocalRecorder:
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        run, event = self._run, StepCalled(self._call, 0, requests, cost, sequence, usage)
+        run = self._run
+        event = StepCalled(self._call, 0, requests, cost, sequence, usage)
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
         return await self._manager.accounts.update(run, event, await done)
 
@@ -222,7 +223,8 @@ class LocalExecutor:
 
     def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
         """Convert a job's exception to an event."""
-        command, running = call.command, call.running
+        command = call.command
+        running = call.running
         if isinstance(error, AgentRaftError) or running is None or call.run.is_cancelled:
             return error
         if isinstance(running, RunningVerdict):
@@ -255,7 +257,8 @@ class LocalExecutor:
             call.settle(running.ended())
 
     async def _step(self, call: _Call, command: RunStep) -> AnyEvent:
-        run, step = call.run, command.step
+        run = call.run
+        step = command.step
         if self.manager.may_be_taken_over(run):
             await self.manager.confirm_ownership(run)
         parents = run.hosted.plan.parents(step)

@@ -103,10 +103,12 @@ async def verify_output(
     other verifier, return None. With `only`, return the findings of these members, or None.
     The members in `standing` do not run.
     """
-    verifier, spending = compiled.verifier_of(step), Spending()
+    verifier = compiled.verifier_of(step)
+    spending = Spending()
     if standing:
         verifier = compiled.new_verifier_of(step, standing)
-    priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
+    priced = pipeline_prices.set(compiled.prices)
+    limited = current_limits.set(limits)
     metered = current_meter.set(None)  # A child run inherits the context of its parent's step.
     try:
         try:

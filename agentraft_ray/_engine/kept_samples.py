@@ -17,7 +17,8 @@ def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> l
 
     Each sample follows copies of its calls, which its verifier reads. They are not charged again.
     """
-    plan, copies = fork.plan, list[Record]()
+    plan = fork.plan
+    copies = list[Record]()
     if not any(step.votes for step in plan.spec.block):
         return copies
     for kept in _all_samples(origin.run_id, records):

@@ -243,7 +243,8 @@ class UnloadedRun(msgspec.Struct, Generic[P]):
     @classmethod
     def of(cls, run: ManagedRun[P]) -> UnloadedRun[P]:
         """Return the unloaded form of a run."""
-        log, is_single = run.acknowledged, list(run.followers.values()) == [False]
+        log = run.acknowledged
+        is_single = list(run.followers.values()) == [False]
         notified = next(iter(run.followers)) if is_single else dict(run.followers)
         return cls(
             run.hosted,

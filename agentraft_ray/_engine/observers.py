@@ -160,7 +160,8 @@ class EventSequencer:
         A new observer of an unfinished run starts where the run's latest owner took over.
         """
         missed: list[Announce] = []
-        is_new, start = self._last == _BEFORE_ALL, None
+        is_new = self._last == _BEFORE_ALL
+        start = None
         try:
             async for state, record in self._logs.replay(self._run_id):
                 if state.index > index:
@@ -273,7 +274,8 @@ async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncI
         InvalidConfig: `after` is not an event id of this run.
         LogRewound: The log no longer contains that event.
     """
-    location, index = location_of(run_id, after), 0
+    location = location_of(run_id, after)
+    index = 0
     async for state, record in logs.replay(run_id):
         index = state.index
         for event in events_after(state, record, location):
@@ -326,7 +328,8 @@ class Mirror:
                 await self._repeat(state, outputs, first, records)
         except Exception:  # noqa: BLE001 - user code may raise anything
             self._followed.pop(state.run_id, None)  # The next append copies all missed commits.
-            subject, run_id = type(self._store).__name__, state.run_id
+            subject = type(self._store).__name__
+            run_id = state.run_id
             _log.exception(
                 "the checkpoint store %s failed to mirror run %s",
                 subject,

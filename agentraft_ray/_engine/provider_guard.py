@@ -39,7 +39,8 @@ class ProcessGuard:
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """Return a permit to call the endpoint, or the seconds to wait before retrying."""
-        breakers, number = self._of(limits), next(self._numbers)
+        breakers = self._of(limits)
+        number = next(self._numbers)
         call = Call(self._token, number)
         command = AcquirePermit(call, endpoint, f"{self._token.owner}/{number}")
         answer = breakers.acquire(command, "", self._clock()) or await self._reply(breakers, call)

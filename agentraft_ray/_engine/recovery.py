@@ -82,7 +82,8 @@ class Recovery:
 
         Call `restore` only if the reply is APPENDED, which means success.
         """
-        epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
+        epoch = self.known.epoch(run_id)
+        context = trace.context if trace is not None else ""
         return await self._logs.claim(run_id, self._owner, meta, epoch, context, code)
 
     async def restore(
@@ -93,7 +94,8 @@ class Recovery:
         Raises:
             OwnershipLost: Another owner has claimed the run since. See also `RunLogs.fold`.
         """
-        known, other = self.known.get(run_id), ""
+        known = self.known.get(run_id)
+        other = ""
 
         def see(state: RunState, record: Record) -> None:
             nonlocal other
@@ -115,7 +117,8 @@ class Recovery:
 
     async def _copy_later_decisions(self, fork: RunState) -> None:
         """Append the decisions that other runs of a fork's lineage have received since it ran."""
-        logs, run_id = self._logs, fork.run_id
+        logs = self._logs
+        run_id = fork.run_id
         known = {decision.id for decision in fork.decisions.all()}
         machine = RunMachine(fork, encrypt=logs.cipher.encrypt, listening=False)
         for made in await lineage_decisions(logs, fork, fork.plan, fork.plan.size - 1):

@@ -171,7 +171,9 @@ class ActiveRun:
         assert ready is not None
         self.ready = None
         self.acknowledged = answer
-        position, counter, commits = ready.index, self.hosted.counter, 0
+        position = ready.index
+        counter = self.hosted.counter
+        commits = 0
         if counter is not None:
             counter.spent(self.counted, ready.cost)
             self.counted = ready.cost
@@ -216,9 +218,11 @@ class ActiveRun:
 
     def leave(self) -> None:
         """Mark the run as removed from this scheduler, so that its steps cannot record calls."""
-        self.is_gone, self.machine.unreported = True, None
+        self.is_gone = True
+        self.machine.unreported = None
         # Call it only once, because a successor may later have the same run id.
-        on_leave, self.on_leave = self.on_leave, None
+        on_leave = self.on_leave
+        self.on_leave = None
         if on_leave is not None:
             on_leave(self.run_id)
         for done in (self.recording or {}).values():
@@ -341,7 +345,9 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
     # A large output may be in the store only.
     if command.output.data is None or command.previous or command.only or command.standing:
         return None
-    hosted, step, data = run.hosted, command.step, command.output.data
+    hosted = run.hosted
+    step = command.step
+    data = command.output.data
     known = hosted.block[step % hosted.width]
     verifier = known.instant_verifier
     if verifier is None or len(data) > _MAX_INSTANT_BYTES:
@@ -523,7 +529,8 @@ class Scheduler(Generic[R]):
 
         Call this before anything that can end a run, because events carry costs.
         """
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         now = self.clock()
         for run, event in events:
             try:
@@ -576,7 +583,8 @@ class Scheduler(Generic[R]):
 
     def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
         """Remove and return up to `max_runs` queued appends, encoded for the store."""
-        taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
+        taken = self.appends[:max_runs]
+        self.appends = self.appends[max_runs:]
         cipher = self.cipher
         return [
             (run, append_entry(run.run_id, run.ready, cipher))
@@ -675,7 +683,8 @@ class Scheduler(Generic[R]):
         while self._due or self._events:
             if self._events:
                 self._deliver()
-            due, self._due = self._due, {}
+            due = self._due
+            self._due = {}
             has_appends = False
             for run in due:
                 if run.ready is not None or run.is_gone:
@@ -844,7 +853,8 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
     If the verifier is unavailable, the event also reports whether it has ever worked in this
     process.
     """
-    hosted, result = run.hosted, event.result
+    hosted = run.hosted
+    result = event.result
     if run.trace is not None:
         run.trace.judged(event)
     if result is None:

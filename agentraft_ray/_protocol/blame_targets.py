@@ -33,7 +33,8 @@ class BlameTarget(NamedTuple):
 
 def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> BlameTarget:
     """Resolve the blame in a verdict on the output of the step `accuser`."""
-    plan, name = state.plan, verdict.blame
+    plan = state.plan
+    name = verdict.blame
     if name is None or verdict.kind not in (VerdictKind.REJECT, VerdictKind.ABSTAIN):
         return BlameTarget()
     # In a repeated block, a name without a number means the step's latest repeat.

@@ -62,13 +62,15 @@ def note_usage(run: Run, attempt: Attempt, call: int, usage: UsageReport) -> Non
     if usage.in_flight != FREE or run.in_flight:
         run.in_flight[call] = usage.in_flight
     for report in usage.children:
-        known, is_found = run.state.child_totals.get(report.child, NO_COST), report.when == "found"
+        known = run.state.child_totals.get(report.child, NO_COST)
+        is_found = report.when == "found"
         if is_found and report.child in run.state.children:
             continue  # This run has started the child before, and pays for its spending since.
         added = NO_COST if is_found else report.total.since(known)
         has_ended = report.when == "ended"
         if has_ended or report.total != known:
-            step, lineage = attempt.step, attempt.lineage
+            step = attempt.step
+            lineage = attempt.lineage
             run.persist(
                 ChildCharged(step, lineage, report.child, report.total, added, has_ended, run.now)
             )
@@ -86,10 +88,12 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
     If `starts` is False, check for one more verification instead of one more step execution. Return
     None if no limit would be exceeded.
     """
-    budget, state = run.policies.budget, run.state
+    budget = run.policies.budget
+    state = run.state
     if budget is None:
         return None
-    charged, needed = state.charged, budget.reserved if starts else FREE
+    charged = state.charged
+    needed = budget.reserved if starts else FREE
     if starts and budget.attempts is not None and state.attempts_started >= budget.attempts:
         return "attempts", budget.attempts
     if exhausted := shortfall(budget, charged, needed):
@@ -128,11 +132,13 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
 
 def within_batch(run: Run, own: Allowance | None, limits: BudgetSpec, used: Cost) -> Allowance:
     """Lower a verdict's allowance to the rest of a batch's budget, and set `run.batch_limits`."""
-    left, binding = own or Allowance(), BudgetSpec()
+    left = own or Allowance()
+    binding = BudgetSpec()
     if limits.tokens is not None:
         tokens = max(0, limits.tokens - used.tokens)
         if left.tokens is None or tokens < left.tokens:
-            left, binding = replace(left, tokens=tokens), replace(binding, tokens=limits.tokens)
+            left = replace(left, tokens=tokens)
+            binding = replace(binding, tokens=limits.tokens)
     if limits.usd is not None:
         is_unknown = used.usd is None and not limits.reserved.usd
         usd = 0.0 if is_unknown else max(0.0, limits.usd - used.usd_at_least)
@@ -145,7 +151,8 @@ def within_batch(run: Run, own: Allowance | None, limits: BudgetSpec, used: Cost
 
 def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
     """Return (resource, limit) if a running step has exhausted the budget, otherwise None."""
-    budget, left = run.policies.budget, allowance(run, attempt)
+    budget = run.policies.budget
+    left = allowance(run, attempt)
     if budget is None or left is None:
         return None
     if budget.tokens is not None and left.tokens == 0:
@@ -194,7 +201,8 @@ def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
     The run's account limits the sum over all children.
     Children get no time limit, because the parent cancels them when its own time runs out.
     """
-    budget, left = run.policies.budget, allowance(run, attempt) or Allowance()
+    budget = run.policies.budget
+    left = allowance(run, attempt) or Allowance()
     return budget and replace(budget, tokens=left.tokens, usd=left.usd, seconds=None)
 
 

@@ -92,7 +92,8 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
 
 def _take_send_back(run: Run, command: CommandReceived) -> None:
     """Reject an earlier step's output, and let the waiting step blame that step."""
-    state, request = run.state, command.send_back
+    state = run.state
+    request = command.send_back
     taken = _taken(state, command, None, run.now)
     if request is None:
         wait = find_wait(state, command.wait)
@@ -101,7 +102,8 @@ def _take_send_back(run: Run, command: CommandReceived) -> None:
         run.persist(taken)
         _record(run, unapplied_decisions(state, command, state.decisions.all(), run.now))
     else:
-        step, blamed = request.accuser, request.rejection.step
+        step = request.accuser
+        blamed = request.rejection.step
         if step in run.attempts:  # The next attempt begins with `blame.resolve`.
             run.abandon(run.attempts[step])
         run.persist(replace(taken, step=step, lineage=request.lineage, blame=blamed, applied=True))
@@ -133,7 +135,8 @@ def unapplied_decisions(
         return list(command.decisions)
     if command.problem or any(decision.id == wait.id for decision in known):
         return []
-    step, kind = wait.step, command.kind
+    step = wait.step
+    kind = command.kind
     if kind in ("deny", "answer"):
         taken = _taken(state, command, wait, now)
         if answer := state.answer_in(taken):
@@ -211,9 +214,11 @@ def _take(run: Run, command: CommandReceived, applied: bool, wait: OpenWait | No
 def _taken(
     state: RunState, command: CommandReceived, wait: OpenWait | None, now: float
 ) -> CommandTaken:
-    note, draft = command.note, command.value if command.problem else ""
+    note = command.note
+    draft = command.value if command.problem else ""
     if command.kind == "answer":
-        note, draft = command.value, command.note
+        note = command.value
+        draft = command.note
     return CommandTaken(
         id=command.id,
         kind=command.kind,
@@ -235,7 +240,8 @@ def _taken(
 
 def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
     """Apply a decision on an output that is waiting for approval."""
-    certificate, spec = attempt.certificate, attempt.spec
+    certificate = attempt.certificate
+    spec = attempt.spec
     assert certificate is not None
     if command.kind == "approve":
         verification.commit(run, attempt, certificate)

@@ -163,7 +163,8 @@ class Decisions(msgspec.Struct, gc=False):
             output: The digest of the new output.
             keys: The keys of the new output and of the decided values, by digest.
         """
-        new, rejected = keys[output], set[bytes]()
+        new = keys[output]
+        rejected = set[bytes]()
         for decision in reversed(self.of(step)):
             decided = decision.output.digest
             old = keys[decided]

@@ -72,7 +72,8 @@ _FINAL_ERRORS = {
 
 def open_attempt(run: Run, step: int) -> None:
     """Open the next attempt of a ready step, and choose its first phase from the run's state."""
-    state, attempt = run.state, run.open(step)
+    state = run.state
+    attempt = run.open(step)
     if send_back.must_wait(state, step):
         attempt.phase = Phase.BLAME
     elif state.of(step).blame:
@@ -97,7 +98,8 @@ def open_attempt(run: Run, step: int) -> None:
 
 
 def _fail_exhausted(run: Run, step: int) -> None:
-    history, name = run.state.history(step), run.plan.name(step)
+    history = run.state.history(step)
+    name = run.plan.name(step)
     last = ": ".join(filter(None, [history.error_type, history.message]))[:_MAX_LAST_ERROR_CHARS]
     if history.cause in _FINAL_ERRORS:
         run.fail(
@@ -141,7 +143,8 @@ def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
     due = failed_at + delay * (0.5 + 0.5 * run.jitter(attempt)) if delay else 0.0
     if due <= run.now:
         return False
-    attempt.phase, attempt.due = Phase.BACKOFF, due
+    attempt.phase = Phase.BACKOFF
+    attempt.due = due
     return True
 
 
@@ -149,7 +152,9 @@ def request_permit(run: Run, attempt: Attempt) -> None:
     """Request a permit from the step's breaker, or dispatch immediately if there is no breaker."""
     if run.state.awaits_recheck(attempt.step):
         run.release_probe(attempt, "released")
-        attempt.phase, attempt.due, attempt.waits_for = Phase.BLAME, None, None
+        attempt.phase = Phase.BLAME
+        attempt.due = None
+        attempt.waits_for = None
         return
     if not run.policies.breaker:
         _dispatch(run, attempt)
@@ -163,7 +168,8 @@ def request_permit(run: Run, attempt: Attempt) -> None:
 
 def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
-    attempt.permit, attempt.is_probe = event.permit, event.is_probe
+    attempt.permit = event.permit
+    attempt.is_probe = event.is_probe
     _dispatch(run, attempt)
 
 
@@ -185,7 +191,8 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     # The first request after a cooldown becomes the probe. New runs therefore come first, and each
     # failed probe moves its run behind the others.
     delay_s = _MAX_PROBE_DELAY_S * attempt.number / (attempt.number + _HALF_DELAY_ATTEMPTS)
-    attempt.phase, attempt.due = Phase.BREAKER, event.retry_at + delay_s
+    attempt.phase = Phase.BREAKER
+    attempt.due = event.retry_at + delay_s
     attempt.waits_for = Wait("breaker", message=event.scope)
 
 
@@ -214,7 +221,8 @@ def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
 def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
     if event.is_tried:  # Another run is probing the service, which may take as long as its step.
-        attempt.phase, attempt.due = Phase.OUTAGE, event.retry_at
+        attempt.phase = Phase.OUTAGE
+        attempt.due = event.retry_at
     else:
         outage.wait_until(run, attempt, event.retry_at)
 
@@ -243,9 +251,11 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
     )
     attempt.phase = Phase.RUNNING
-    state, step = run.state, attempt.step
+    state = run.state
+    step = attempt.step
     voter = state.stage(step).voters[sample] if attempt.spec.voters else None
-    hint, replay = hint_for(state, step, voter), calls.replay_for(run, attempt)
+    hint = hint_for(state, step, voter)
+    replay = calls.replay_for(run, attempt)
     if hint.feedback:
         replay = replace(replay, feedback=hint.feedback)
     if state.is_new_voter(step, voter) and not state.history(step).rejected_by.startswith(HUMAN):
@@ -284,7 +294,8 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
         run.record_late_costs(given_up=others, unmade=((attempt.step, attempt.number, sample),))
     run.release(attempt, "released")
     run.release_probe(attempt, "released")
-    name, questions = run.plan.name(attempt.step), run.state.of(attempt.step).questions
+    name = run.plan.name(attempt.step)
+    questions = run.state.of(attempt.step).questions
     attempt.children = tuple(replace(child, step=name) for child in event.children)
     attempt.children_due = event.children_due
     if attempt.is_woken or not (questions or attempt.children):  # The wait has already ended.
@@ -303,7 +314,9 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
 
 
 def resume_step(run: Run, attempt: Attempt) -> None:
-    attempt.children, attempt.children_due, attempt.is_woken = (), None, False
+    attempt.children = ()
+    attempt.children_due = None
+    attempt.is_woken = False
     attempt.waits_for = attempt.due = None
     request_permit(run, attempt)
 
@@ -373,17 +386,21 @@ def _record_sample(
 
 def _count_votes(run: Run, attempt: Attempt) -> None:
     """Verify the winner of the attempt's stage, draw more samples, or end a lost stage."""
-    stage, poll = run.state.stage(attempt.step), run.state.poll(attempt.step)
-    drawn, is_last = poll.drawn(attempt.number, stage), run.state.is_last_attempt(attempt.step)
+    stage = run.state.stage(attempt.step)
+    poll = run.state.poll(attempt.step)
+    drawn = poll.drawn(attempt.number, stage)
+    is_last = run.state.is_last_attempt(attempt.step)
     if needs_field_count(drawn):
         if not attempt.calls:  # The outcome must not depend on the order in which samples finish.
-            attempt.phase, attempt.due = Phase.COUNTING, None
+            attempt.phase = Phase.COUNTING
+            attempt.due = None
             run.command(CountFields(run.open_call(attempt), attempt.step, stage, drawn))
         return
     winner, wanted = standing([record.key for record in drawn], len(stage.voters), stage.margin)
     if winner is not None:
         run.abandon_calls(attempt)
-        attempt.payload, attempt.sample = drawn[winner].output, drawn[winner].sample
+        attempt.payload = drawn[winner].output
+        attempt.sample = drawn[winner].sample
         verification.verify(run, attempt)
         return
     # A reviewer needs candidates, so the last stage awaits its samples and draws a usable one.
@@ -397,7 +414,9 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
 def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
     """Verify a merged output, draw more samples, or end a stage that has left disputes."""
     run.close_call(attempt, event.call.number)
-    count, stage, poll = event.count, run.state.stage(attempt.step), run.state.poll(attempt.step)
+    count = event.count
+    stage = run.state.stage(attempt.step)
+    poll = run.state.poll(attempt.step)
     output = None if count.data is None else run.stored(run.state.payload_of(count.data))
     if not count.wanted:
         run.persist(
@@ -450,8 +469,10 @@ def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
 
     The retry that a reviewer has requested draws new samples, which receive the hint.
     """
-    state, step = run.state, attempt.step
-    stage, current = state.stage(step).number, (state.context_digest(step), run.source(step))
+    state = run.state
+    step = attempt.step
+    stage = state.stage(step).number
+    current = (state.context_digest(step), run.source(step))
     undone_at = state.key_undone_at(step)  # An earlier sample may hold the receipt.
     attempt.reused = tuple(
         (number, kept)
@@ -462,7 +483,8 @@ def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
     )
     if not attempt.reused or step in state.decisions.hinted:
         return False
-    attempt.phase, attempt.due = Phase.REUSING, None
+    attempt.phase = Phase.REUSING
+    attempt.due = None
     outputs = tuple(kept.output for _, kept in attempt.reused)
     run.command(ComputeKeys(run.open_call(attempt), step, outputs))
     return True
@@ -615,7 +637,9 @@ def fail_attempt(
         calls.forget_after_failure(run, attempt, cause, message, causes)
     else:
         calls.forget_causes(run, attempt, causes)
-    step, lineage, number = attempt.step, attempt.lineage, attempt.number
+    step = attempt.step
+    lineage = attempt.lineage
+    number = attempt.number
     run.persist(
         AttemptFailed(
             step,

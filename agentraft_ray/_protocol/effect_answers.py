@@ -91,7 +91,8 @@ def _changes(effect: ListedEffect, call: ListedCall | None) -> tuple[str, ...]:
 
 def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[EffectAnswer]:
     """Return the lasting part of the answer to a question that lists effects."""
-    effects, call = selected(question.effects, names), question.call
+    effects = selected(question.effects, names)
+    call = question.call
     if answer == "undone":
         answers = undoing(effects)
     elif answer == "same":

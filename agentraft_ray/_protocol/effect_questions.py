@@ -133,7 +133,8 @@ def removed_key_question(keys: Sequence[ListedEffect]) -> Question:
         "A step that has used its idempotency key was renamed or removed. A renamed step gets "
         "another key, and will act again. To prevent that, let the run fail, and restore the name."
     )
-    listed, options = tuple(keys[:MAX_LISTED_EFFECTS]), ("continue", "undone", "fail")
+    listed = tuple(keys[:MAX_LISTED_EFFECTS])
+    options = ("continue", "undone", "fail")
     text = _text(summary, listed, None, options)
     return Question(text, options, cause="unknown_effect", effects=listed)
 

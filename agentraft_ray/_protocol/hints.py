@@ -37,7 +37,8 @@ def note_for(state: RunState, step: int) -> str:
 
 def hint_for(state: RunState, step: int, voter: str | None = None) -> StepHint:
     """Return the hint for a step's open attempt, or for one of its named voters."""
-    note, history = note_for(state, step), state.history(step)
+    note = note_for(state, step)
+    history = state.history(step)
     if not note and step not in state.histories:
         return _NO_HINT
     attempt, rejection = history.feedback or (-1, "")

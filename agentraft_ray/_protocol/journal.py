@@ -130,7 +130,8 @@ class Journal:
         """Discard outcomes, so that the retry that starts at `position` repeats those calls."""
         for path in paths:
             self.outcomes.pop(path, None)
-        self.retried_at, self.has_progressed = position, False
+        self.retried_at = position
+        self.has_progressed = False
 
     def rewind(self, position: int) -> None:
         """Discard the call outcomes after the last side effect, so that a retry repeats them.
@@ -148,7 +149,8 @@ class Journal:
             if outcome.position > last and not (ends and outcome.is_pinned)
         ]
         self.forget(later, position)
-        self.answers, self.answered = self.clarifications(), {}
+        self.answers = self.clarifications()
+        self.answered = {}
 
     def followed_by_effect(self, children: Container[bytes]) -> set[bytes]:
         """Return the ids that precede the step's last effect, which is none of its `children`."""

@@ -74,12 +74,16 @@ def kept_outputs(
         on_reject: See `RunAdmitted`.
     """
     old = origin.plan
-    kept, checked, replayed = set[str](), set[str](), set[str]()
+    kept = set[str]()
+    checked = set[str]()
+    replayed = set[str]()
     with_children = {child.step for child in origin.started_children.values()}
     excluded = {*edited, *_redefined(old, plan), *_found_wrong(origin, plan)}
     for step in _parents_first(plan):
-        name, spec = plan.name(step), plan.step(step)
-        index, inputs = old.index_of(name), [*map(plan.name, plan.parents(step))]
+        name = plan.name(step)
+        spec = plan.step(step)
+        index = old.index_of(name)
+        inputs = [*map(plan.name, plan.parents(step))]
         if index is None or name in excluded or spec.name in excluded:
             continue
         if inputs != [*map(old.name, old.parents(index))] or not kept.issuperset(inputs):
@@ -111,7 +115,8 @@ def _has_later_check(
 ) -> bool:
     """Return True if only the verifiers have changed of a step that has no output yet."""
     for step in range(plan.size):
-        index, name = origin.plan.index_of(plan.name(step)), plan.step(step).name
+        index = origin.plan.index_of(plan.name(step))
+        name = plan.step(step).name
         if index is None or name in edited or _has_output(origin, index):
             continue
         if name in parents or origin.plan.verifiers(index) != plan.verifiers(step):
@@ -177,7 +182,8 @@ def _request(
     origin: RunState, records: Sequence[Record], step: int, wanted: frozenset[str]
 ) -> CheckRequested:
     """Return the request for a step of `origin`, whose output needs the `wanted` verifiers."""
-    known, proposal = _verifiers(origin.plan, step), origin.of(step).proposal
+    known = _verifiers(origin.plan, step)
+    proposal = origin.of(step).proposal
     if origin.is_committed(step):
         commit = records[origin.position(step)]
         assert isinstance(commit, StepCommitted)
@@ -188,7 +194,8 @@ def _request(
     else:
         assert proposal is not None
         request = CheckRequested(step, proposal.output, None, proposal.cost, False)
-    verdict, standing = request.certificate, frozenset(request.passed)
+    verdict = request.certificate
+    standing = frozenset(request.passed)
     undecided = frozenset(request.undecided)
     if proposal and proposal.certificate and not proposal.certificate.has_fault:
         verdict = proposal.certificate

@@ -67,7 +67,8 @@ class RunMachine(Run):
     ) -> None:
         super().__init__(state, encrypt=encrypt, listening=listening)
         # The log's length and head hash once every `Ready` taken so far is appended.
-        self._index, self._head = state.index, state.head
+        self._index = state.index
+        self._head = state.head
         self._full: tuple[Ready, ...] = ()  # full appends that precede the one being built
         self._is_started = False
         self._is_drained = False
@@ -157,7 +158,8 @@ class RunMachine(Run):
 
     def deny(self, call: Call, exhausted: tuple[str, float], now: float) -> None:
         """Fail the run instead of executing an open `RunStep`, which its batch cannot pay for."""
-        self.now, attempt = now, self._calls[call.number]
+        self.now = now
+        attempt = self._calls[call.number]
         sample = self.close_call(attempt, call.number)
         if self.policies.budget is not None:
             self.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
@@ -170,7 +172,8 @@ class RunMachine(Run):
             self.persist(RunParked((Wait("drained"),), self.now))
 
     def _run_deferred(self) -> None:
-        actions, self.deferred = self.deferred, ()
+        actions = self.deferred
+        self.deferred = ()
         for action in actions:
             if self.state.finished is None and not self._is_drained:
                 action()
@@ -183,7 +186,8 @@ class RunMachine(Run):
         The result has everything since the last call, unless that is too large for one append.
         """
         if self._full:
-            ready, self._full = self._full[0], self._full[1:]
+            ready = self._full[0]
+            self._full = self._full[1:]
             return ready
         return self._take_next() if self._records or self._commands else None
 
@@ -191,7 +195,8 @@ class RunMachine(Run):
         """Return the commands that can run now, or None if records must be appended first."""
         if self._records or self._full:
             return None
-        taken, self._commands = self._commands, []
+        taken = self._commands
+        self._commands = []
         return taken
 
     def _take_next(self) -> Ready:
@@ -218,8 +223,11 @@ class RunMachine(Run):
         )
         if self._records:
             self._entries = self._listed = entries
-        self._index, self._head = state.index, state.head
-        self._records, self._decided, self._commands = [], [], []
+        self._index = state.index
+        self._head = state.head
+        self._records = []
+        self._decided = []
+        self._commands = []
         self._blobs = self._needs = self._taken = ()
         self._bytes = 0
         return ready
@@ -310,7 +318,8 @@ class RunMachine(Run):
 
     def _open_attempts(self) -> None:
         """Start an attempt for each step that is ready to run and has no attempt in progress."""
-        state, attempts = self.state, self.attempts
+        state = self.state
+        attempts = self.attempts
         if not self._is_started or self._is_drained:
             return
         # An attempt may end immediately, or roll back to another step.

@@ -44,7 +44,8 @@ def with_standing(request: CheckRequested, new: VerificationResult) -> Verificat
         return new
     standing = {*request.passed, *request.undecided}
     scores = {name: score for name, score in earlier.member_scores if name in standing}
-    score, members = max([score_of(new), *scores.values()]), (*scores.items(), *new.member_scores)
+    score = max([score_of(new), *scores.values()])
+    members = (*scores.items(), *new.member_scores)
     if request.undecided:
         remarks = earlier.remarks or Remarks()
         finding = VerificationResult(

@@ -58,7 +58,8 @@ def wait(run: Run, attempt: Attempt) -> None:
     if attempt.outage.needs_operator:
         run.release(attempt, "failure")
         run.release_probe(attempt, "released")
-        attempt.phase, attempt.due = Phase.OUTAGE, None
+        attempt.phase = Phase.OUTAGE
+        attempt.due = None
         return
     run.release(attempt, "released")
     delay_s = pause_s(run, attempt, attempt.outage.retry_after_s)
@@ -78,7 +79,8 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
     due = failed_at + max(delay_s, outage.retry_after_s or 0.0)
     if due <= run.now:
         return False
-    attempt.outage, attempt.outage_since = outage, failed_at
+    attempt.outage = outage
+    attempt.outage_since = failed_at
     _waits_for(run, attempt, history.message)
     wait_until(run, attempt, due, is_known=True)  # The number of retries already limits the wait.
     return True
@@ -86,7 +88,8 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
 
 def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False) -> None:
     """Wait until `due`, or for a human to resume the run if `due` is past the outage timeout."""
-    outage, limit_s = attempt.outage, run.policies.outage_timeout_s
+    outage = attempt.outage
+    limit_s = run.policies.outage_timeout_s
     assert outage is not None
     has_answered = is_known or outage.has_answered or run.state.has_answered
     if not has_answered or outage.kind is FaultKind.QUOTA:
@@ -98,7 +101,8 @@ def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False
 def ended(run: Run, attempt: Attempt) -> None:
     """Report that the service is available again, so that all waiting runs can continue."""
     run.release_probe(attempt, "success")
-    attempt.outage, attempt.outage_since = None, 0.0
+    attempt.outage = None
+    attempt.outage_since = 0.0
 
 
 def open_breaker(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> None:

@@ -403,7 +403,8 @@ def _invert(block: tuple[StepSpec, ...]) -> tuple[tuple[int, ...], ...]:
 
 
 def _reach(start: int, edges: tuple[tuple[int, ...], ...]) -> Iterator[int]:
-    seen, queue = {start}, list(edges[start])
+    seen = {start}
+    queue = list(edges[start])
     while queue:
         step = queue.pop(0)
         if step not in seen:

@@ -104,7 +104,8 @@ class Run:
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
         self.in_flight: dict[int, Cost] = {}
-        self.lost, self.charged_losses = state.in_flight, FREE
+        self.lost = state.in_flight
+        self.charged_losses = FREE
         self.batch_limits: BudgetSpec | None = None
         self.unreported: Callable[[], Cost] | None = None
         self.running_effects: dict[bytes, RunningEffect] = {}

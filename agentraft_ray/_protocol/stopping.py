@@ -30,7 +30,8 @@ def stop(run: Run, leader: Attempt, step: int, listed: Collection[bytes] = ()) -
 
     Otherwise, `leader` receives `ChildrenStopped` with the effects behind the ids in `listed`.
     """
-    state, steps = run.state, set(run.state.cone(step))
+    state = run.state
+    steps = set(run.state.cone(step))
     leader.phase = Phase.STOPPING
     end_attempts(run)
     children = tuple(

@@ -149,7 +149,8 @@ def _finding(state: RunState) -> str:
 
 
 def _steps(state: RunState) -> dict[str, str]:
-    plan, end = state.plan, state.finished
+    plan = state.plan
+    end = state.finished
     steps = {
         step.name: state.impact.steps.get(at, AT_ONCE) if state.is_committed(at) else ""
         for at, step in enumerate(plan.spec.block)
@@ -161,7 +162,8 @@ def _steps(state: RunState) -> dict[str, str]:
 
 
 def _is_undecided_again(state: RunState, step: int) -> bool:
-    poll, verdict = state.of(step).poll, state.proposed[step].certificate
+    poll = state.of(step).poll
+    verdict = state.proposed[step].certificate
     if poll is None or verdict is None or verdict.kind != "abstain":
         return False
     return all(sample.reused_calls is not None for sample in poll.samples)

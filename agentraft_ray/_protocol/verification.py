@@ -86,8 +86,11 @@ def verify(run: Run, attempt: Attempt) -> None:
     assert attempt.payload is not None
     if attempt.step in run.state.decisions.by_step and _compare(run, attempt, attempt.payload):
         return
-    state, step, output = run.state, attempt.step, attempt.payload.digest
-    attempt.opinion, attempt.rejection = "", None
+    state = run.state
+    step = attempt.step
+    output = attempt.payload.digest
+    attempt.opinion = ""
+    attempt.rejection = None
     if step in state.checks and _check_stored_output(run, attempt, output):
         return
     if finding := state.blame_of(step, output, attempt.sample):
@@ -101,7 +104,8 @@ def verify(run: Run, attempt: Attempt) -> None:
         if len(standing) > 1 or attempt.spec.voters or verdict.verifier.startswith(HUMAN):
             _collect(run, attempt, "checks", partial(_settle_repeat, verdict))
             return
-        attempt.opinion, attempt.rejection = verdict.verifier, verdict
+        attempt.opinion = verdict.verifier
+        attempt.rejection = verdict
     run.announce("step_verifying", step, attempt.number)
     _request(run, attempt)
 
@@ -139,7 +143,8 @@ def _request(
     timeout_s = run.policies.verifier_timeout_s
     trace = run.state.trace_of(attempt.step, attempt.sample)
     attempt.phase = Phase.VERIFYING if only is None else Phase.COLLECTING
-    attempt.due, attempt.trace = run.now + timeout_s, trace.digest
+    attempt.due = run.now + timeout_s
+    attempt.trace = trace.digest
     check = run.state.check_of(attempt.step, attempt.payload.digest)
     calls = {call.position for call in candidate.calls} if candidate else ()
     run.command(
@@ -202,7 +207,8 @@ def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
         return False
     if new_checks.is_settled(run.state, attempt.step, output.digest):
         return False
-    attempt.phase, attempt.due = Phase.COMPARING, None
+    attempt.phase = Phase.COMPARING
+    attempt.due = None
     run.command(ComputeKeys(run.open_call(attempt), attempt.step, (*decided, output)))
     return True
 
@@ -211,8 +217,11 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     """Verify the accepted value that a new output agrees with, or else the output itself."""
     run.close_call(attempt, event.call.number)
     assert attempt.payload is not None
-    state, step = run.state, attempt.step
-    subject, new, poll = state.subject(step), attempt.payload.digest, state.poll(step)
+    state = run.state
+    step = attempt.step
+    subject = state.subject(step)
+    new = attempt.payload.digest
+    poll = state.poll(step)
     seen = state.decisions.covering(
         step, subject, state.effects_digest(step), {new, *poll.outputs}, event.keys
     )
@@ -229,7 +238,8 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
         if seen and output.digest != new and not is_disputed:
             run.persist(_proposal(run, attempt, None))  # Audits measure the step's own output.
         run.persist(DecisionApplied(step, decision, run.now))
-        attempt.payload, attempt.certificate = output, None
+        attempt.payload = output
+        attempt.certificate = None
         run.persist(_proposal(run, attempt, None))
     attempt.is_held = outcome == "wait"
     verify(run, attempt)
@@ -246,11 +256,9 @@ def verify_again(run: Run, attempt: Attempt) -> None:
 
 def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
     """Continue with a recorded output that is waiting for a verdict or for approval."""
-    attempt.payload, attempt.certificate, attempt.sample = (
-        proposal.output,
-        proposal.certificate,
-        proposal.sample,
-    )
+    attempt.payload = proposal.output
+    attempt.certificate = proposal.certificate
+    attempt.sample = proposal.sample
     attempt.cost = attempt.booked = proposal.cost
     if proposal.certificate is None:
         verify_again(run, attempt)
@@ -283,7 +291,8 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
     result = event.result
     if result is None:  # No other verifier can give a second opinion on the repeated output.
         assert attempt.rejection is not None
-        rejection, attempt.rejection = attempt.rejection, None
+        rejection = attempt.rejection
+        attempt.rejection = None
         if rejection.cached:
             _collect(run, attempt, "checks", partial(_settle_repeat, rejection))
         else:
@@ -339,7 +348,8 @@ def _rejected_again(run: Run, attempt: Attempt, verdict: VerificationResult, rep
     if repeats > 1 or attempt.opinion or attempt.spec.voters or is_final:
         _settle_repeat(verdict, run, attempt)
     else:
-        attempt.opinion, attempt.rejection = verdict.verifier, verdict
+        attempt.opinion = verdict.verifier
+        attempt.rejection = verdict
         _request(run, attempt)
 
 
@@ -368,11 +378,13 @@ def _retry_or_propose(
     is_doubtful: bool,
 ) -> None:
     """Discard an output that did not pass, unless it is the last one and a human may accept it."""
-    state, step = run.state, attempt.step
+    state = run.state
+    step = attempt.step
     is_picked = step in state.decisions.chosen
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
     if not verdict.is_retryable:
-        is_last, is_doubtful = is_last or state.escalation(step) is None, True
+        is_last = is_last or state.escalation(step) is None
+        is_doubtful = True
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
     else:
@@ -384,7 +396,8 @@ def pass_to_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> No
 
     The verifiers that the verdict has skipped run first, so that the human sees every finding.
     """
-    verdict, attempt.rejection = with_findings(verdict, attempt.rejection), None
+    verdict = with_findings(verdict, attempt.rejection)
+    attempt.rejection = None
     _add_findings(verdict, run, attempt, None)
 
 
@@ -405,7 +418,8 @@ def _add_findings(
 
 def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     """Pass the candidates of a vote without a winner to a human, unless one has decided before."""
-    attempt.payload, attempt.sample = poll.candidates()[0].output, -1
+    attempt.payload = poll.candidates()[0].output
+    attempt.sample = -1
     run.release_probe(attempt, "released")
     if not _compare(run, attempt, attempt.payload):
         _check_candidates(run, attempt, {})
@@ -465,8 +479,13 @@ def propose_again(run: Run, attempt: Attempt) -> None:
 
 def verify_replacement(run: Run, attempt: Attempt, output: Payload, sample: int) -> None:
     """Replace the waiting output with a reviewer's pick or edit, and verify it."""
-    attempt.payload, attempt.sample, attempt.is_held = output, sample, False
-    attempt.certificate, attempt.waits_for, attempt.faults, attempt.parked = None, None, 0, False
+    attempt.payload = output
+    attempt.sample = sample
+    attempt.is_held = False
+    attempt.certificate = None
+    attempt.waits_for = None
+    attempt.faults = 0
+    attempt.parked = False
     run.persist(_proposal(run, attempt, None))
     verify_again(run, attempt)
 
@@ -558,7 +577,8 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
 
 def correct(run: Run, decision: HumanDecision) -> None:
     """Replace the committed result of a run with a human's value."""
-    step, output = decision.step, decision.output
+    step = decision.step
+    output = decision.output
     run.persist(DecisionApplied(step, decision, run.now))
     verdict = VerificationResult.ok(verifier=HUMAN + decision.by, reasoning=decision.note)
     run.persist(StepCommitted(certify(run, step, output.digest, verdict), output, FREE, run.now))
@@ -662,7 +682,8 @@ def _settle_repeat(
 
 def _repeated(record: AttemptRejected) -> VerificationResult:
     """Rebuild a recorded rejection as a cached verdict for the same output."""
-    before, remarks = record.certificate, verdict_in(record).remarks or Remarks()
+    before = record.certificate
+    remarks = verdict_in(record).remarks or Remarks()
     return VerificationResult.fail(
         ErrorType(before.error_type),
         confidence=before.confidence,
@@ -707,7 +728,8 @@ def verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) -> No
     A fault never counts as a pass and never uses one of the step's retries. If the verifier gives a
     retry time, it is not called earlier. A fault that needs an operator is not retried immediately.
     """
-    why, failure = fault.reasoning, fault.failure
+    why = fault.reasoning
+    failure = fault.failure
     # A fault without findings comes from the host, which could not call the verifier.
     is_about_output = bool(fault.findings) and (failure is None or failure.is_about_output)
     shown = fault if COULD_NOT_RUN in why else replace(fault, reasoning=f"{COULD_NOT_RUN}: {why}")
@@ -730,7 +752,8 @@ def verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) -> No
         )
         may_retry_soon = requested_delay_s <= run.policies.verifier_hold_s
     if may_retry_soon and attempt.faults < run.policies.max_verifier_faults:
-        attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
+        attempt.phase = Phase.FAULTED
+        attempt.due = run.now + delay_s
         return
     run.release(attempt, "released")
     if is_about_output:
@@ -767,7 +790,8 @@ def _keep_output(run: Run, attempt: Attempt) -> None:
     """Record an output that is waiting for its verdict, with its cost so far."""
     if attempt.payload is None:
         return
-    cost, booked = attempt.cost, attempt.booked
+    cost = attempt.cost
+    booked = attempt.booked
     # If only the duration has grown, record it with the verdict, so that repeated retries do not
     # fill the log. With a budget, the duration may count and is recorded now.
     is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (
@@ -806,17 +830,21 @@ def _propose(
     if certificate.is_doubt:
         outcome = "abstained"  # A classifier doubts a share of the right outputs by design.
     run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
-    attempt.certificate, attempt.is_probe = certificate, False
+    attempt.certificate = certificate
+    attempt.is_probe = False
     proposal = _proposal(run, attempt, certificate)
     run.persist(msgspec.structs.replace(proposal, candidate_findings=candidate_findings))
     if certificate.passed or run.policies.on_undecided == "ask":
         _await_approval(run, attempt)
     else:
-        name, verifier = run.plan.name(attempt.step), certificate.verifier
+        name = run.plan.name(attempt.step)
+        verifier = certificate.verifier
         remedy = "Pick a candidate" if certificate.is_disagreement else "Review the output"
-        reason, fields = _undecided_reason(run, certificate), {}
+        reason = _undecided_reason(run, certificate)
+        fields = {}
         if not certificate.is_retryable:  # A parent step may show this error to its model.
-            reason, fields = f"{verifier} did not pass the output", {"is_exhausted": True}
+            reason = f"{verifier} did not pass the output"
+            fields = {"is_exhausted": True}
         why = (
             f"step {name!r}: {reason}; on_undecided='fail' does not allow waiting for a human. "
             f"{remedy}, or retry the run."
@@ -826,7 +854,8 @@ def _propose(
 
 def _await_approval(run: Run, attempt: Attempt) -> None:
     assert attempt.certificate is not None
-    attempt.phase, attempt.due = Phase.APPROVAL, None
+    attempt.phase = Phase.APPROVAL
+    attempt.due = None
     approval = attempt.certificate.approval
     why = (
         _undecided_reason(run, attempt.certificate)
@@ -855,29 +884,29 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     is_repeat = run.state.rejected_before(certificate.step, certificate.output, certificate.sample)
     is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
     if certificate.is_disagreement:
-        summary, remarks_text = "the voters did not agree", remarks.reasoning
+        summary = "the voters did not agree"
+        remarks_text = remarks.reasoning
         if edit := run.state.of(certificate.step).invalid_edit:
             remarks_text += f"; invalid edit: {edit.problem}"
     elif certificate.kind == "fault":
-        summary, remarks_text = certificate.verifier, finding
+        summary = certificate.verifier
+        remarks_text = finding
     elif certificate.is_blame:
         summary = f"blamed by {certificate.verifier.removeprefix(BLAME)}"
         remarks_text = finding
     elif certificate.kind == "reject" and run.state.of(certificate.step).original:
-        summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
+        summary = f"{certificate.verifier} rejected the edit"
+        remarks_text = finding
     elif certificate.kind == "reject" and is_chosen and not is_repeat:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = finding
     elif certificate.kind == "reject" and not is_repeat:
-        summary, remarks_text = f"{certificate.verifier} rejected the output", finding
+        summary = f"{certificate.verifier} rejected the output"
+        remarks_text = finding
     elif certificate.kind == "reject":
-        summary, remarks_text = (
-            f"the step returned the same output after {certificate.verifier} rejected it",
-            finding,
-        )
+        summary = f"the step returned the same output after {certificate.verifier} rejected it"
+        remarks_text = finding
     else:
-        summary, remarks_text = (
-            "the verifier abstained",
-            "; ".join(filter(None, [remarks.reasoning, remarks.hint])),
-        )
+        summary = "the verifier abstained"
+        remarks_text = "; ".join(filter(None, [remarks.reasoning, remarks.hint]))
     return ": ".join(filter(None, [summary, remarks_text]))[:_MAX_DETAIL_CHARS]

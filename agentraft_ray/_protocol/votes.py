@@ -189,7 +189,8 @@ class Poll:
         """Return one candidate for each distinct answer, the most promising first."""
 
         def rank(candidate: Candidate) -> tuple[int, ...]:
-            first, votes = candidate.first, len(self.supporters(candidate))
+            first = candidate.first
+            votes = len(self.supporters(candidate))
             return first.key is None, -votes, -first.attempt, not candidate.finding, first.sample
 
         distinct: dict[object, Candidate] = {}
@@ -202,13 +203,15 @@ class Poll:
         drawn = self.drawn(attempt, stage)
         winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
         known = self.outputs.get(output)
-        key, count = None if known is None else known.first.key, self.last_count
+        key = None if known is None else known.first.key
+        count = self.last_count
         if count is not None and count.attempt == attempt:
             has_won = bool(count.key and count.output and count.output.digest == output)
             key = count.key if has_won else key
         elif winner is not None and not needs_field_count(drawn):
             has_won = known is not None and drawn[winner].output == known.output
-            key, count = drawn[winner].key if has_won else key, None
+            key = drawn[winner].key if has_won else key
+            count = None
         else:
             has_won = False
         return StageTally(

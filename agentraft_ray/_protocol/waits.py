@@ -85,7 +85,8 @@ def correctable(state: RunState) -> OpenWait | None:
         return None
     if state.finished.outcome == "succeeded":
         step = state.plan.size - 1
-        at, output = state.position(step), state.output_digest(step)
+        at = state.position(step)
+        output = state.output_digest(step)
         wait_id = _wait_id(state, step, at, output)
         return OpenWait(wait_id, "approval", "result", step, at, ("edit",), output)
     failed = state.failed_step
@@ -109,7 +110,8 @@ def _wait_id(state: RunState, step: int, *content: object) -> str:
 
 
 def _failure(state: RunState, step: int) -> OpenWait:
-    history, at = state.history(step), state.of(step).unfilled
+    history = state.history(step)
+    at = state.of(step).unfilled
     wait_id = _wait_id(state, step, "failure", history.attempt, history.entries)
     error = Question(history.message)
     return OpenWait(wait_id, "rejected", "failure", step, at, ("deny", "edit"), question=error)
@@ -160,7 +162,8 @@ def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
         return lost + state.decisions.refusals("running", wait.step)
     if wait.about != "output":
         return state.decisions.of(wait.step) if wait.about == "failure" else []
-    proposal, decisions = state.proposed[wait.step], state.decisions.of(wait.step)
+    proposal = state.proposed[wait.step]
+    decisions = state.decisions.of(wait.step)
     if proposal.certificate is not None and proposal.certificate.is_held:
         return decisions
     # A fork or retry can revive a wait that was decided in the meantime.
@@ -169,7 +172,9 @@ def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
 
 def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     """Return the reason why a decision cannot apply to an open wait, or ""."""
-    kind, value, options = command.kind, command.value, wait.question.options
+    kind = command.kind
+    value = command.value
+    options = wait.question.options
     step = state.plan.name(wait.step)
     if kind == "approve" and wait.cause == "disagreement":
         return (

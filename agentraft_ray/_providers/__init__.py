@@ -149,7 +149,9 @@ async def call(
     """
     scope = current_verdict_scope()
     connections = scope.connections
-    started, key, make = time.monotonic(), config.client_key, partial(_open, config)
+    started = time.monotonic()
+    key = config.client_key
+    make = partial(_open, config)
 
     async def attempt(timeout_s: float) -> T | VerifierFault:
         try:
@@ -206,7 +208,8 @@ async def _send(
     The options are remembered only if they succeed, because the fault may be in one input.
     """
     answer: Completion | VerifierFault
-    traits, rejected = _traits(connections, config), set[ModelTraits]()
+    traits = _traits(connections, config)
+    rejected = set[ModelTraits]()
     while True:
         prompts = (
             (system, user) if traits.system or not system else ("", joined(system, "\n\n", user))
@@ -255,7 +258,8 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
     found = connections.traits.get(config.traits_key)
     if found is None:
         found = traits_of(config.provider, config.model, compatible=config.is_third_party)
-        reply, mechanism = config.reply, found.mechanism
+        reply = config.reply
+        mechanism = found.mechanism
         if not reply.schema_json or mechanism is Mechanism.PROMPT:
             mechanism = Mechanism.PROMPT
         elif not reply.is_strict and config.provider in TOOL_PROVIDERS:

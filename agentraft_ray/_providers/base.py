@@ -310,7 +310,8 @@ def fault_of(error: BaseException, source: str) -> VerifierFault:
 
 
 def _kind_without_response(error: BaseException) -> FaultKind:
-    name, module = type(error).__name__, type(error).__module__.partition(".")[0]
+    name = type(error).__name__
+    module = type(error).__module__.partition(".")[0]
     if (outage := outage_of(error, is_model_call=True)) is not None:
         return outage.kind
     if isinstance(error, VerifierUnavailable):

@@ -47,7 +47,8 @@ def _create_client(config: ProviderConfig) -> Any:
     from botocore.config import Config  # noqa: PLC0415
     from botocore.session import get_session  # noqa: PLC0415
 
-    core, limits = get_session(), config.limits
+    core = get_session()
+    limits = config.limits
     core.register_component("data_loader", _descriptions())
     # boto3 would send the environment's bearer token to any server. A signature reveals no secret.
     signature = None if is_default_server(config, os.environ) else "v4"

@@ -133,7 +133,8 @@ class ProviderConnections:
 
     async def close(self) -> None:
         """Close all clients. Later calls create new ones."""
-        clients, self._clients = list(self._clients.values()), {}
+        clients = list(self._clients.values())
+        self._clients = {}
         await self._close_discarded(0.0)
         for creation in clients:
             if creation.done() and not creation.cancelled() and creation.exception() is None:

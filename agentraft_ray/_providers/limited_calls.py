@@ -173,7 +173,8 @@ class LimitedCall:
     def take_permit(self) -> bool:
         """Consume the call's permit, and return whether it was unused and still valid."""
         with _counting:
-            granted_at, self._granted_at = self._granted_at, None
+            granted_at = self._granted_at
+            self._granted_at = None
         return granted_at is not None and time.monotonic() - granted_at <= _MAX_PERMIT_AGE_S
 
     @contextlib.contextmanager
@@ -224,7 +225,8 @@ async def limited(
     Raises:
         PermitTimeout: The wait has exceeded `timeout_s`.
     """
-    call, has_failed = LimitedCall(names), True
+    call = LimitedCall(names)
+    has_failed = True
     try:
         await call.acquire(is_verdict=is_verdict, tokens=tokens, timeout_s=timeout_s)
         with call.active():

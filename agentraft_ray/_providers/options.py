@@ -55,7 +55,8 @@ class RequestOptions:
 
     def json_of(self, model: str) -> str:
         """Return a model's options, which extend its provider's. Raises InvalidConfig."""
-        provider, options = split_model(model)[0], dict[str, Any]()
+        provider = split_model(model)[0]
+        options = dict[str, Any]()
         for entry in ("", provider, model):
             options = merged(options, self.entries.get(entry, {}))
         for name, value in options.items():

@@ -58,7 +58,8 @@ class OutputLimit:
 
     def grow(self, prompt_tokens: int) -> bool:
         """Raise the limit after a reply was cut off. Return False if it is at its maximum."""
-        self.cut_off_at, self.prompt_tokens = self.tokens, prompt_tokens
+        self.cut_off_at = self.tokens
+        self.prompt_tokens = prompt_tokens
         self.tokens = min(_GROWTH * self.tokens, self.maximum)
         return self.tokens > self.cut_off_at
 

@@ -102,7 +102,8 @@ def page_images(file: File, fit: Fit) -> tuple[Attachment, ...]:
     Raises:
         InvalidFile: The file is corrupt or encrypted, or has content that cannot be shown.
     """
-    data, pages = content_of(file.whole), _rendered if file.media_type == PDF else _frames
+    data = content_of(file.whole)
+    pages = _rendered if file.media_type == PDF else _frames
     with _DECODING:
         return tuple(pages(file, data, fit))
 
@@ -208,7 +209,8 @@ def _fitted(image: Image.Image, fit: Fit) -> Attachment:
     image = _flattened(ImageOps.exif_transpose(image))
     colors = image.getcolors(2)
     is_bilevel = colors is not None and all(color in _BLACK_AND_WHITE for _, color in colors)
-    width, height = image.width / min(aspect, 1), image.height * max(aspect, 1)
+    width = image.width / min(aspect, 1)
+    height = image.height * max(aspect, 1)
     pixels = _MAX_BILEVEL_PIXELS if is_bilevel else _MAX_PIXELS
     scale = min(1, _max_scale((width, height), fit, pixels))
     size = round(width * scale) or 1, round(height * scale) or 1

@@ -111,7 +111,8 @@ class _Usage:
         Return infinity if another request must finish first.
         """
         self._expire(now)
-        limit, times = claim.limit, [now]
+        limit = claim.limit
+        times = [now]
         if limit.requests_per_minute is not None and not demand.is_top_up:
             times.append(self._next_request_at)
             if self._requests >= limit.requests_per_minute:
@@ -137,7 +138,8 @@ class _Usage:
         """Count a request that starts now."""
         self._expire(now)
         tokens = self._estimate(demand) if demand.counts_tokens(claim) else 0
-        limit, entry = claim.limit, _Entry(int(not demand.is_top_up), tokens)
+        limit = claim.limit
+        entry = _Entry(int(not demand.is_top_up), tokens)
         self.in_flight += claim.needs_slot
         self._add(entry, now + MAX_TRANSIT_S + WINDOW_S)
         if limit.requests_per_minute is not None and entry.requests:
@@ -225,7 +227,8 @@ class RateLimiter:
 
     def release(self, reservation: Reservation, tokens: int | None = None) -> None:
         """Finish or cancel a request. `tokens` is its usage, or None if unknown."""
-        demand, now = reservation.demand, asyncio.get_running_loop().time()
+        demand = reservation.demand
+        now = asyncio.get_running_loop().time()
         if reservation.entries:
             for claim, entry in zip(demand.claims, reservation.entries, strict=True):
                 self._usage[claim.name].finish(claim, demand, entry, tokens, now)

@@ -54,7 +54,8 @@ class Batcher(Generic[T, R]):
         if self._timer is not None:
             self._timer.cancel()
         batch = [(request, future) for request, future in self._waiting if not future.done()]
-        self._waiting, self._timer = [], None
+        self._waiting = []
+        self._timer = None
         if batch:
             task = asyncio.create_task(self._deliver(batch))
             self._batches.add(task)

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 
 from agentraft_ray.errors import InvalidConfig
 
-_DECLARATION, _ORIGINAL = "_agentraft_effect", "_agentraft_original_of"
+_DECLARATION = "_agentraft_effect"
+_ORIGINAL = "_agentraft_original_of"
 
 
 def mark(wrapper: object, original: object, declaration: object, name: str) -> None:

@@ -138,8 +138,9 @@ def run_sync_loop() -> EventLoopThread:
 
 def _forget() -> None:
     """Discard the shared loop after a fork, because a child process inherits no threads."""
-    global _run_sync_loop, _creation_lock
-    _run_sync_loop, _creation_lock = None, threading.Lock()
+    global _run_sync_loop, _creation_lock  # noqa: PLW0603
+    _run_sync_loop = None
+    _creation_lock = threading.Lock()
 
 
 os.register_at_fork(after_in_child=_forget)

@@ -96,7 +96,8 @@ def module_name(namespace: Mapping[str, Any]) -> str:
     >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "shop/orders.py"})
     'shop.orders'
     """
-    name, file = str(namespace.get("__name__")), namespace.get("__file__")
+    name = str(namespace.get("__name__"))
+    file = namespace.get("__file__")
     if name not in ("__main__", "__mp_main__") or not file:
         return name
     return ".".join(filter(None, [namespace.get("__package__"), PurePath(file).stem]))

@@ -83,7 +83,8 @@ class Proportion:
         if self.rate is None:
             return Estimate(None, 0.0, 1.0)
         size = min(self.of, self.groups or self.of)
-        hits, misses = size * self.rate, size * (1 - self.rate)
+        hits = size * self.rate
+        misses = size * (1 - self.rate)
         return Estimate(
             self.rate,
             _beta_quantile(_TAIL, hits, misses + 1) if hits else 0.0,
@@ -143,7 +144,8 @@ def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
     if not clusters:
         return Estimate(None, -1.0, 1.0)
     total, size = map(sum, zip(*clusters, strict=True))
-    mean, freedom = total / size, len(clusters) - 1
+    mean = total / size
+    freedom = len(clusters) - 1
     if not freedom:
         return Estimate(mean, -1.0, 1.0)
     squares = (
@@ -182,7 +184,8 @@ def _quantile(level: float, mean: float, variance: float) -> float:
 
 
 def _beta_quantile(level: float, a: float, b: float) -> float:
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(32):
         middle = (low + high) / 2
         low, high = (middle, high) if _beta_cdf(middle, a, b) < level else (low, middle)
@@ -215,7 +218,8 @@ def _beta_fraction(x: float, a: float, b: float) -> float:
             * (-(a + m) * (a + b + m) if step % 2 else m * (b - m))
             / ((a + step - 1) * (a + step))
         )
-        numerator, denominator = 1 + term / numerator, 1 / (1 + term * denominator)
+        numerator = 1 + term / numerator
+        denominator = 1 / (1 + term * denominator)
         value /= numerator * denominator
         if step % 2 and abs(numerator * denominator - 1) < 1e-10:
             break

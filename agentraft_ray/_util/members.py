@@ -34,7 +34,9 @@ def member_ids(identity: str) -> frozenset[str]:
 
 def _split(text: str) -> list[str]:
     """Split text at the commas outside brackets and quotes, or return [] if it is unbalanced."""
-    parts, depth, start = [], 0, 0
+    parts = []
+    depth = 0
+    start = 0
     for token in _TOKEN.finditer(text):
         if token[0] in ("(", "[", "{"):
             depth += 1

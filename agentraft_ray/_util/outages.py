@@ -228,7 +228,8 @@ def is_model_error(error: BaseException) -> bool:
 
 def model_fault(error: BaseException) -> FaultKind | None:
     """Classify the exception of a model call, or return None unless the provider reported it."""
-    code, response = _code_of(error), http_response_of(error)
+    code = _code_of(error)
+    response = http_response_of(error)
     if response is None and not (code and is_model_error(error)):
         # Anthropic's SDK reports missing credentials only when a request is made.
         lacks_key = isinstance(error, TypeError) and "resolve authentication" in str(error)
@@ -408,7 +409,8 @@ def _service_fault(error: BaseException) -> FaultKind | None:
     """
     if (response := http_response_of(error)) is None:
         return None
-    status, code = response[0], _code_of(error)
+    status = response[0]
+    code = _code_of(error)
     if _THROTTLED.search(code):
         return FaultKind.RATE_LIMITED
     if status in _REFUSED:
@@ -421,7 +423,8 @@ def _service_fault(error: BaseException) -> FaultKind | None:
 
 def requested_delay_s(error: BaseException) -> float | None:
     """Return the retry delay in seconds that an error's headers or body request, or None."""
-    wait_s, response = None, http_response_of(error)
+    wait_s = None
+    response = http_response_of(error)
     headers: Any = response and response[1]
     with contextlib.suppress(AttributeError, TypeError, ValueError):
         wait_s = retry_after_s({str(name).lower(): str(value) for name, value in headers.items()})
@@ -452,7 +455,8 @@ def _endpoint_of(error: BaseException) -> str:
         except ValueError:
             return ""
     holder = _read(error, "conn") or _read(error, "pool") or error
-    host, port = _read(holder, "host"), _read(holder, "port")
+    host = _read(holder, "host")
+    port = _read(holder, "port")
     return (f"{host}:{port}" if port else host) if isinstance(host, str) else ""
 
 

@@ -45,7 +45,8 @@ class assigned(Generic[T]):  # noqa: N801 - used like a function, on every model
     __slots__ = ("_token", "_value", "_variable")
 
     def __init__(self, variable: ContextVar[T], value: T) -> None:
-        self._variable, self._value = variable, value
+        self._variable = variable
+        self._value = value
 
     def __enter__(self) -> None:
         self._token = self._variable.set(self._value)
@@ -136,7 +137,8 @@ def propagate_to_thread_pools(make_executor: Callable[[], ThreadPoolExecutor]) -
         if _installed.is_set():
             return
         _installed.set()
-        submit, executor = inheriting_step(ThreadPoolExecutor.submit), make_executor()
+        submit = inheriting_step(ThreadPoolExecutor.submit)
+        executor = make_executor()
 
         @functools.wraps(submit)
         def wrapper(pool: object, /, *args: Any, **kwargs: Any) -> Future[Any]:

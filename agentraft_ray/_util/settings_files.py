@@ -106,7 +106,8 @@ def _search_starts() -> list[Path]:
 
 
 def _files_in(directory: Path) -> list[Path]:
-    own, shared = directory / CONFIG_FILE, directory / _PROJECT_FILE
+    own = directory / CONFIG_FILE
+    shared = directory / _PROJECT_FILE
     files = [own] if os.path.isfile(own) else []  # noqa: PTH113 - a forbidden directory has none
     if os.access(shared, os.R_OK) and _read(shared) is not None:
         files.append(shared)

@@ -71,7 +71,8 @@ def has_source(module: str) -> bool:
 
 def is_application(module: str, packages: Collection[str]) -> bool:
     """Return True if a module is not installed, or belongs to one of the `packages`."""
-    package, file = module.partition(".")[0], str(_namespace(module).get("__file__"))
+    package = module.partition(".")[0]
+    file = str(_namespace(module).get("__file__"))
     if package in _LIBRARIES:
         return False
     return package in (*packages, *_MAIN) or not _is_installed(Path(file))
@@ -96,7 +97,8 @@ def _reach(
     roots: dict[str, Path | None], packages: Collection[str], read: Callable[[str, Path], _Source]
 ) -> dict[str, str]:
     found: dict[str, str] = {}
-    left, seen = list(roots.items()), set(roots)
+    left = list(roots.items())
+    seen = set(roots)
     while left:
         name, file = left.pop()
         if file is not None and (not _is_installed(file) or name.partition(".")[0] in packages):

@@ -54,7 +54,8 @@ def table_text(rows: Iterable[Sequence[object]], styles: Mapping[str, str] | Non
         text = one_line("" if value is None else str(value))
         return Text(text, (styles or {}).get(text, ""))
 
-    table, output = Table.grid(padding=(0, 2)), io.StringIO()
+    table = Table.grid(padding=(0, 2))
+    output = io.StringIO()
     # rich renders one tall row much faster than many rows.
     table.add_row(*(Text("\n").join(map(cell, column)) for column in zip(*rows, strict=True)))
     Console(

@@ -155,7 +155,8 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def trim(self) -> None:
         """End the threads that are idle now, and wait for them. The pool remains usable."""
         with self._lock:
-            retired, self._idle = self._idle, OrderedDict()
+            retired = self._idle
+            self._idle = OrderedDict()
             self._size -= len(retired)
         for inbox in retired:
             inbox.is_retired = True

@@ -84,7 +84,8 @@ def chain_of(error: BaseException) -> Iterator[BaseException]:
 
     These are its causes, its contexts (even suppressed ones) and the members of groups.
     """
-    waiting, seen = [error], set[int]()
+    waiting = [error]
+    seen = set[int]()
     while waiting and len(seen) < _MAX_CHAIN_LENGTH:
         current = waiting.pop()
         if id(current) not in seen:

@@ -103,7 +103,8 @@ class Fence:
 
     def __init__(self, texts: Iterable[str]) -> None:
         whole = "\n".join(texts)
-        folded, number = whole.casefold(), 0
+        folded = whole.casefold()
+        number = 0
         self.tag = ""
         while not self.tag or self.tag in folded:
             self.tag = hashlib.sha256(f"{number}\n{whole}".encode("utf-8", "replace")).hexdigest()[
@@ -125,8 +126,11 @@ def _is_hidden(char: str) -> bool:
 
 def _is_needed(found: re.Match[str]) -> bool:
     """Return whether the script or emoji around an invisible joiner character needs it."""
-    text, at, char = found.string, found.start(), found.group()
-    before, after = text[at - 1 : at], text[at + 1 : at + 2]
+    text = found.string
+    at = found.start()
+    char = found.group()
+    before = text[at - 1 : at]
+    after = text[at + 1 : at + 2]
     if char in "\ufe0e\ufe0f":  # variation selectors choose how a symbol is displayed
         return _is_symbol(before) or after == "\u20e3"
     if before in ("\ufe0e", "\ufe0f"):
@@ -157,7 +161,8 @@ def _is_joined_letter(char: str) -> bool:
 
 def _broken_up(run: re.Match[str]) -> str:
     """Escape enough brackets of a run that no three consecutive brackets remain."""
-    pieces, weight = [], 0
+    pieces = []
+    weight = 0
     for char in run.group():
         weight += _WEIGHT.get(char, 0)
         if weight >= _FENCE_WEIGHT and char in _WEIGHT:

@@ -49,7 +49,8 @@ def _equal_pairs(records: Sequence[Node], rows: Sequence[Row]) -> dict[int, int]
     for at, row in enumerate(rows):
         for key in {version.key for version in row.values()}:
             places[key].append(at)
-    partners, taken = dict[int, int](), set[int]()
+    partners = dict[int, int]()
+    taken = set[int]()
     for index, record in enumerate(records):
         free = places.get(record.key)
         while free and index not in partners:
@@ -71,12 +72,14 @@ def _similar_pairs(
     for at, cells in free.items():
         for cell in cells:
             places[cell].append(at)
-    pairs, expected = [], -1
+    pairs = []
+    expected = -1
     for index, record in enumerate(records):
         expected = paired.get(index, expected + 1)
         if index in paired:
             continue
-        own, near = list(_cells(record)), set[int]()
+        own = list(_cells(record))
+        near = set[int]()
         for found in sorted(filter(None, map(places.get, own)), key=len)[:_RAREST_VALUES]:
             middle = bisect_left(found, expected)
             near.update(found[max(0, middle - _NEIGHBOURS) : middle + _NEIGHBOURS])

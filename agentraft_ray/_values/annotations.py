@@ -53,7 +53,8 @@ def is_routine(value: object) -> TypeGuard[Callable[..., Any]]:
 def namespace_of(fn: Any) -> dict[str, Any]:
     """Return the names visible in a function: its module's globals and its closure."""
     names = dict(getattr(fn, "__globals__", {}))
-    code, cells = getattr(fn, "__code__", None), getattr(fn, "__closure__", None)
+    code = getattr(fn, "__code__", None)
+    cells = getattr(fn, "__closure__", None)
     for name, cell in zip(code.co_freevars if code else (), cells or (), strict=False):
         try:
             names[name] = cell.cell_contents

@@ -144,7 +144,8 @@ class Assignment:
         return dict(zip(fields, items, strict=True))
 
     def _mapping(self, value: dict[Any, Any], hint: Any, originals: Sequence[Any]) -> Any:
-        kind, inside = typing.get_origin(hint) or hint, typing.get_args(hint)
+        kind = typing.get_origin(hint) or hint
+        inside = typing.get_args(hint)
         originals = [one for one in originals if isinstance(one, Mapping)]
         if is_typed_dict(kind):
             return self._fields(value, self.validator.field_types(kind, hint), originals)
@@ -168,7 +169,8 @@ class Assignment:
         return self._fields(fields, dict.fromkeys(fields, item_type), originals)
 
     def _items(self, value: Any, hint: Any, originals: Sequence[Any]) -> list[Any]:
-        items, inside = list(value), typing.get_args(hint) or (Any, ...)
+        items = list(value)
+        inside = typing.get_args(hint) or (Any, ...)
         lists = [list(one) for one in originals if isinstance(one, _LISTS)]
         if typing.get_origin(hint) is tuple and inside[-1] is not Ellipsis:
             columns = [dict(enumerate(one)) for one in lists]
@@ -188,7 +190,8 @@ class Assignment:
 
     def _matches(self, items: list[Any], old: list[Any]) -> dict[int, Any]:
         """Return the original of each item by index: an equal item, or a similar replaced item."""
-        keys, left = list(map(self.key, items)), dict(enumerate(map(self.key, old)))
+        keys = list(map(self.key, items))
+        left = dict(enumerate(map(self.key, old)))
         found = {at: at for at, key in enumerate(keys) if left.get(at) == key}
         moved: dict[Hashable, deque[int]] = {}
         for at in sorted(left.keys() - found.keys()):
@@ -202,13 +205,15 @@ class Assignment:
 
         replaced = [(at, cells(old[at])) for at in sorted(left.keys() - found.values())]
         for rank, at in enumerate([at for at in range(len(items)) if at not in found]):
-            own, near = cells(items[at]), replaced[max(rank - _MAX_SHIFT, 0) : rank + _MAX_SHIFT]
+            own = cells(items[at])
+            near = replaced[max(rank - _MAX_SHIFT, 0) : rank + _MAX_SHIFT]
             if near:
                 found[at] = max((len(own & its), -abs(at - was), was) for was, its in near)[2]
         return {at: old[was] for at, was in found.items()}
 
     def _record(self, value: Any, kind: Any, hint: Any, originals: Sequence[Any]) -> Any:
-        family, split = family_of(kind), splitter_of(kind)
+        family = family_of(kind)
+        split = splitter_of(kind)
         assert family is not None
         hints = self.validator.field_types(kind, hint)
         is_model = hasattr(kind, "__pydantic_validator__") or has_pydantic_rules(kind, hints)
@@ -232,7 +237,8 @@ class Assignment:
         before = functools.cache(lambda: build(old, list(old)))
 
         def final(name: str) -> Any:
-            item, result = fields[name], built.get(name, MISSING)
+            item = fields[name]
+            result = built.get(name, MISSING)
             if is_same_value(item, result):
                 return item if name in valid else result
             is_argument = name in family.keys(kind)
@@ -260,7 +266,8 @@ def _constructed(
     kind: Any, is_model: bool, fields: dict[str, Any], valid: Sequence[str]
 ) -> tuple[dict[str, Any], list[Any]]:
     """Run a class's rules on a copy of its fields, and return the state of the instance."""
-    family, fields = family_of(kind), copy.deepcopy(fields)
+    family = family_of(kind)
+    fields = copy.deepcopy(fields)
     assert family is not None
     keys = family.keys(kind)
     try:
@@ -281,7 +288,8 @@ def _named_fields(data: Any, kind: Any) -> dict[str, Any]:
     """Return the JSON form of an instance by the names of its fields, instead of their aliases."""
     family = family_of(kind)
     assert family is not None
-    names, keys = family.names(kind), family.keys(kind)
+    names = family.names(kind)
+    keys = family.keys(kind)
     if getattr(kind, "__pydantic_root_model__", False):
         return data if isinstance(data, dict) and data.keys() == {"root"} else {"root": data}
     if issubclass(kind, tuple) and isinstance(data, list) and len(data) <= len(names):

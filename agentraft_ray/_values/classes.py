@@ -68,7 +68,9 @@ class ClassNames:
     """
 
     def __init__(self, known: Iterable[str], field: str, *, is_closed: bool) -> None:
-        self._known, self._field, self._is_closed = set(known), field, is_closed
+        self._known = set(known)
+        self._field = field
+        self._is_closed = is_closed
         self._by_spelling = {_spelling(json.loads(name)): name for name in sorted(self._known)}
         self._types = {type(json.loads(name)) for name in self._known}
 

@@ -65,7 +65,8 @@ _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _KEYS = frozenset({str, int})
 # A string may hold a lone surrogate, and an integer may not fit 64 bits.
 _UNCHECKED = _SCALARS - _KEYS
-_INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
+_INT_MIN = -(2**63)
+_INT_MAX = 2**64 - 1
 
 # The extension type codes. Never change the meaning of a code, because logs outlive releases.
 (
@@ -599,7 +600,8 @@ def _zone(value: dt.datetime | dt.time) -> list[Any]:
     key = "" if value.tzinfo is None else _zone_key(value.tzinfo)
     if key:
         return [key, True, value.fold]
-    offset, name = value.utcoffset(), value.tzname() or ""
+    offset = value.utcoffset()
+    name = value.tzname() or ""
     if offset is None or name == dt.timezone(offset).tzname(None):
         name = ""
     return [name, False, value.fold] if name or value.fold else []

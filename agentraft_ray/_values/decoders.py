@@ -69,7 +69,8 @@ def open_pdf(data: bytes, name: str) -> Iterator[Pdf]:
 def _unsupported_features() -> Iterator[list[int]]:
     if pypdfium2.PdfUnspHandler.SINGLETON is None:
         pypdfium2.PdfUnspHandler().setup(add_default=False)
-    handlers, features = pypdfium2.PdfUnspHandler.SINGLETON.handlers, list[int]()
+    handlers = pypdfium2.PdfUnspHandler.SINGLETON.handlers
+    features = list[int]()
     handlers[__name__] = features.append
     try:
         yield features

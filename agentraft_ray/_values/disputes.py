@@ -115,14 +115,16 @@ class _Answers:
     ) -> Any:
         """Return a part of the record with its answers."""
         if (name := path_text(path)) in self.unused:
-            dispute, answer = self.disputes.get(name), self.unused.pop(name)
+            dispute = self.disputes.get(name)
+            answer = self.unused.pop(name)
             offered = dispute.values if dispute else (value,)
             shape = shape.of_all(offered)
             value = _chosen(name, answer, offered, shape)
             is_cleared = shape.empty == "omitted" and not isinstance(answer, Choice)
             if value is None and (is_item or is_cleared or (dispute and dispute.is_optional)):
                 return _REMOVED
-        shape, count = shape.of(value), len(self.unused)
+        shape = shape.of(value)
+        count = len(self.unused)
         if not count or shape.kind not in ("record", "list"):
             return value
         filled = self._record if shape.kind == "record" else self._items

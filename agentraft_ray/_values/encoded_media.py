@@ -36,7 +36,8 @@ def split_encoded(text: str) -> list[str | File]:
             continue
         found = _BASE64.match(text, start)
         assert found is not None
-        data, searched = _decoded(found[1] + found[2]), found.end()
+        data = _decoded(found[1] + found[2])
+        searched = found.end()
         is_quoted = len(data) < _MIN_OTHER_BYTES and text.startswith(("...", "…"), searched)
         if len(found[0]) >= _MIN_CHARS and not is_quoted and (url or _is_media(data)):
             parts.append(text[end : url.start() if url else start])
@@ -65,7 +66,8 @@ def is_pixel_array(value: list[Any] | tuple[Any, ...]) -> bool:
     for item in _flattened(value):
         if type(item) is not int or not 0 <= item <= 255:
             return False
-        count, brightest = count + 1, max(brightest, item)
+        count = count + 1
+        brightest = max(brightest, item)
     return count >= _MIN_PIXELS and brightest > 100  # Ratings and percentages are lower.
 
 

@@ -254,7 +254,8 @@ def stored_form(file: File) -> list[Any]:
 def restored_file(stored: list[Any]) -> File:
     """Return the file for a result of `stored_form`, without accessing its location."""
     file = object.__new__(File)
-    file._source, file._known = stored[0], _Content(*stored[1:4])
+    file._source = stored[0]
+    file._known = _Content(*stored[1:4])
     file._pages = range(*stored[4:]) if stored[4:] else None
     return file
 

@@ -70,7 +70,8 @@ class _Converter(MarkdownConverter):
         return _PADDING.sub(" ", text).replace("\xa0", " ")
 
     def convert_a(self, el: Any, text: str, parent_tags: set[str]) -> str:
-        target, label = el.get("href", "").strip(), text.strip()
+        target = el.get("href", "").strip()
+        label = text.strip()
         if target.removeprefix("mailto:") in ("", "#", label):
             return text
         if not label or "\n" in label or _TABLE_ROW.match(label):
@@ -78,7 +79,8 @@ class _Converter(MarkdownConverter):
         return text.replace(label, f"[{label}]({target})", 1)
 
     def convert_img(self, el: Any, text: str, parent_tags: set[str]) -> str:
-        label, source = el.get("alt", ""), "".join(el.get("src", "").split())
+        label = el.get("alt", "")
+        source = "".join(el.get("src", "").split())
         if source.lower().startswith("data:"):  # The model receives it as an image.
             return f"![{label}]({source})"
         return f" {label} "

@@ -186,7 +186,9 @@ class Family:
 
     def splitter(self, kind: type) -> Splitter:
         """Create a function that splits instances into fields. `splitter_of` caches it."""
-        names, slots, cached = self.names(kind), _slots(kind), _cached_attributes(kind)
+        names = self.names(kind)
+        slots = _slots(kind)
+        cached = _cached_attributes(kind)
         declared = frozenset(names)
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
@@ -214,8 +216,10 @@ class Family:
 
     def builder(self, kind: type) -> Builder:
         """Create a function that rebuilds instances from fields. `builder_of` caches it."""
-        declared, slots = frozenset(self.names(kind)), _slots(kind)
-        caches_hash, has_only_dict = _HASH_CACHE in slots, not slots and bool(kind.__dictoffset__)
+        declared = frozenset(self.names(kind))
+        slots = _slots(kind)
+        caches_hash = _HASH_CACHE in slots
+        has_only_dict = not slots and bool(kind.__dictoffset__)
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             instance: Any = object.__new__(kind)
@@ -300,11 +304,9 @@ class _Structs(Family):
         return self.constant(kind, name) if make is msgspec.NODEFAULT else make()
 
     def splitter(self, kind: type) -> Splitter:
-        names, has_dict, cached = (
-            self.names(kind),
-            bool(kind.__dictoffset__),
-            _cached_attributes(kind),
-        )
+        names = self.names(kind)
+        has_dict = bool(kind.__dictoffset__)
+        cached = _cached_attributes(kind)
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields = {
@@ -322,11 +324,9 @@ class _Structs(Family):
         return split
 
     def builder(self, kind: type) -> Builder:
-        declared, blank, has_dict = (
-            frozenset(self.names(kind)),
-            _blank(kind),
-            bool(kind.__dictoffset__),
-        )
+        declared = frozenset(self.names(kind))
+        blank = _blank(kind)
+        has_dict = bool(kind.__dictoffset__)
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             if rest or not fields.keys() >= declared:
@@ -384,23 +384,20 @@ class _Pydantic(Family):
         )
 
     def splitter(self, kind: Any) -> Splitter:
-        names, declared, get_state = (
-            self.names(kind),
-            frozenset(self.names(kind)),
-            _base_model().__getstate__,
-        )
+        names = self.names(kind)
+        declared = frozenset(self.names(kind))
+        get_state = _base_model().__getstate__
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
-            fields, unset = value.__dict__.copy(), []
+            fields = value.__dict__.copy()
+            unset = []
             # The instance has unset fields, cached properties, or its fields in another order.
             if tuple(fields) != names:
                 unset = [name for name in names if name not in fields]
                 fields = {name: fields[name] for name in names if name in fields}
-            given, extra, private = (
-                value.__pydantic_fields_set__,
-                value.__pydantic_extra__,
-                value.__pydantic_private__,
-            )
+            given = value.__pydantic_fields_set__
+            extra = value.__pydantic_extra__
+            private = value.__pydantic_private__
             if extra is None and private is None and not unset and given == declared:
                 return fields, []
             if extra:
@@ -418,8 +415,10 @@ class _Pydantic(Family):
         return split
 
     def builder(self, kind: Any) -> Builder:
-        declared, has_private = frozenset(self.names(kind)), bool(kind.__private_attributes__)
-        new, set_attribute = object.__new__, object.__setattr__
+        declared = frozenset(self.names(kind))
+        has_private = bool(kind.__private_attributes__)
+        new = object.__new__
+        set_attribute = object.__setattr__
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             unset, given, has_extra, private = rest or ((), fields, False, None)
@@ -542,19 +541,19 @@ def _misread(value: Any, raw: Any) -> list[Flaw]:
         is_misread = isinstance(raw, str) and not re.search(r"\d\D+\d", raw)
         return [("", f"expected a {type(value).__name__} in RFC 3339 format")] if is_misread else []
     if isinstance(raw, (list, tuple)) and isinstance(value, (list, tuple)):
-        path, parts = "[{}]", zip(itertools.count(), value, raw, strict=False)
+        path = "[{}]"
+        parts = zip(itertools.count(), value, raw, strict=False)
     elif isinstance(raw, dict) and isinstance(value, dict):
-        path, parts = ".{}", [(key, value[key], raw[key]) for key in value if key in raw]
+        path = ".{}"
+        parts = [(key, value[key], raw[key]) for key in value if key in raw]
     elif isinstance(raw, dict) and family_of(type(value)) is _PYDANTIC:
         names = _model_keys(type(value))
-        path, parts = (
-            ".{}",
-            [
-                (key, getattr(value, names[key], None), item)
-                for key, item in raw.items()
-                if key in names
-            ],
-        )
+        path = ".{}"
+        parts = [
+            (key, getattr(value, names[key], None), item)
+            for key, item in raw.items()
+            if key in names
+        ]
     else:
         return []
     return [
@@ -593,7 +592,8 @@ def is_left_to_pydantic(kind: Any, name: str, hint: Any, *, is_data: bool = Fals
     """
     if not hasattr(kind, "__pydantic_validator__"):
         return False
-    field, validated = kind.__pydantic_fields__.get(name), _with_validators(kind)
+    field = kind.__pydantic_fields__.get(name)
+    validated = _with_validators(kind)
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
     annotations_of_field = (hint, *(field.metadata if field is not None else ()))
     decorated = kind.__pydantic_decorators__.field_validators.values()
@@ -657,7 +657,8 @@ class _NamedTuples(Family):
         return lambda value: (dict(zip(kind._fields, tuple.__iter__(value), strict=True)), [])
 
     def builder(self, kind: Any) -> Builder:
-        names, declared = self.names(kind), frozenset(kind._fields)
+        names = self.names(kind)
+        declared = frozenset(kind._fields)
 
         def build(fields: dict[str, Any], _: Sequence[Any]) -> Any:
             if fields.keys() != declared:
@@ -674,7 +675,10 @@ class _NamedTuples(Family):
         return build
 
 
-_ATTRIBUTES, _STRUCTS, _PYDANTIC, _NAMED_TUPLES = Family(), _Structs(), _Pydantic(), _NamedTuples()
+_ATTRIBUTES = Family()
+_STRUCTS = _Structs()
+_PYDANTIC = _Pydantic()
+_NAMED_TUPLES = _NamedTuples()
 
 
 @_cached_by_class
@@ -743,7 +747,8 @@ def check_stored_fields(
     Raises:
         TypeMismatch: `is_exact` is set, or such a field may be a stored field under a new name.
     """
-    declared, name = fields_declared_by(kind), kind.__name__
+    declared = fields_declared_by(kind)
+    name = kind.__name__
     if not (added := declared.difference(stored, rest[0] if rest else ())):
         return
     # The SDKs keep the fields that their servers send before they declare them.

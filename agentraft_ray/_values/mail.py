@@ -122,7 +122,8 @@ def _forwarded(part: _Part) -> bytes:
 
 
 def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
-    data, name = cast("bytes", part.get_payload(decode=True)), part.get_filename("")
+    data = cast("bytes", part.get_payload(decode=True))
+    name = part.get_filename("")
     media_type = media_type_of(io.BytesIO(data), name)
     yield f"\nAttachment {name}:\n" if name else "\n"
     if name and is_mail(io.BytesIO(data)):

@@ -9,8 +9,11 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import IO
 
-PDF, TEXT, UNKNOWN = "application/pdf", "text/plain", "application/octet-stream"
-HEIF, MAIL = "image/heif", "message/rfc822"
+PDF = "application/pdf"
+TEXT = "text/plain"
+UNKNOWN = "application/octet-stream"
+HEIF = "image/heif"
+MAIL = "message/rfc822"
 ZIP_SIGNATURE = b"PK\x03\x04"
 
 _HEAD_BYTES = 8_192

@@ -122,7 +122,8 @@ class OutputType:
             # every process.
             while name in self._kinds:
                 name += "'"
-            self._kinds[name], self._names[kind] = kind, name
+            self._kinds[name] = kind
+            self._names[kind] = name
         # A cycle would hold a nested function, and the data that it captures, until a garbage
         # collection.
         weak = weakref.proxy(self)
@@ -177,7 +178,8 @@ class OutputType:
         try:
             yield
         except TypeMismatch as mismatch:
-            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
+            flaws = _flaws_of(mismatch)
+            wanted = format_annotation(self.annotation)
             raise OutputMismatch(
                 f"{subject} must be {wanted}: {'; '.join(flaws)}",
                 step=self.step,
@@ -375,7 +377,8 @@ class OutputType:
                 else value
             )
         except TypeMismatch as mismatch:
-            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
+            flaws = _flaws_of(mismatch)
+            wanted = format_annotation(self.annotation)
             message = (
                 f"step {self.step!r}: the output does not match the declared type {wanted}: "
                 f"{'; '.join(flaws)}"

@@ -125,7 +125,8 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
     def parse(self, name: str, text: str) -> Any:
         """Read the text of a field, or raise InvalidConfig."""
-        kind, word = self.kind, text.strip().lower()
+        kind = self.kind
+        word = text.strip().lower()
         if not word:
             return text if self.type.endswith("string") and not self.empty else None
         if self.options or kind not in _EXAMPLES or self.type == "date string":
@@ -168,7 +169,8 @@ def kind_of(value: Any) -> FieldKind:
 def shape_of_type(annotation: Any, classes: Mapping[type, dict[str, Any]], depth: int = 0) -> Shape:
     """Return the shape of a type. `classes` has the field types of the classes within it."""
     annotation = bare(annotation)
-    origin, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    origin = typing.get_origin(annotation) or annotation
+    args = typing.get_args(annotation)
     if origin in UNIONS:
         others = [shape_of_type(one, classes, depth) for one in args if one is not type(None)]
         return _union(others, is_nullable=len(others) < len(args))

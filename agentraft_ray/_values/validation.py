@@ -250,7 +250,8 @@ class TypeValidator:
         check = self._with_pydantic(kind, metadata, own, parses=False)
         standard = self._converter_for(kind, is_data, "stored")
         has_parser = any(map(_is_parser, metadata))
-        has_classes, is_unknown = _needs_own_validator(kind), self._is_unknown(kind)
+        has_classes = _needs_own_validator(kind)
+        is_unknown = self._is_unknown(kind)
 
         def validate(value: Any) -> Any:
             if is_unknown and family_of(type(value)) is not None:  # pydantic trusts an instance.
@@ -273,7 +274,8 @@ class TypeValidator:
     # --- other annotations ---
 
     def _compile_unconstrained(self, annotation: Any, is_data: bool) -> Converter:
-        origin, inside = typing.get_origin(annotation), typing.get_args(annotation)
+        origin = typing.get_origin(annotation)
+        inside = typing.get_args(annotation)
         kind = origin or annotation
         if annotation is None or annotation is types.NoneType:
             return _accepting({types.NoneType}, _exactly(None))
@@ -470,7 +472,8 @@ class TypeValidator:
         fields_by_kind: dict[type, list[tuple[str, frozenset[type], Converter]]] = {}
 
         def fields_of(actual: type) -> list[tuple[str, frozenset[type], Converter]]:
-            names, hints = family.names(actual), self._types_of(actual)
+            names = family.names(actual)
+            hints = self._types_of(actual)
             converters = {
                 name: for_fields._field(actual, name, _with(hint, parameters))
                 for name, hint in hints.items()
@@ -498,10 +501,8 @@ class TypeValidator:
             kind, name, hint, is_data=is_data and not self._only_json
         ):
             return _anything
-        validate, default = (
-            self._converter_for(hint, is_data),
-            family.constant(kind, name) if name in family.names(kind) else MISSING,
-        )
+        validate = self._converter_for(hint, is_data)
+        default = family.constant(kind, name) if name in family.names(kind) else MISSING
         is_ordinary = default is MISSING or (
             is_data and _fits(self._converter_for(hint, is_data, "stored"), default)
         )
@@ -515,7 +516,9 @@ class TypeValidator:
             return _model_constructor(kind, check_model if self._only_json else family.make)
         if self._is_unknown(kind):
             return self._with_pydantic(kind, (), _anything, parses=True)
-        names, required, hints = family.names(kind), family.required(kind), self._types_of(kind)
+        names = family.names(kind)
+        required = family.required(kind)
+        hints = self._types_of(kind)
         keys = family.json_keys(kind) if self._only_json else family.keys(kind)
         is_positional = issubclass(kind, tuple) or _is_array_like(kind)
         converter_for = functools.cache(
@@ -612,7 +615,8 @@ def convert_all(
         TypeMismatch: One error that lists all problems, with paths that `format_path` formats from
             the keys.
     """
-    found, flaws = [], list(flaws)
+    found = []
+    flaws = list(flaws)
     for key, validate, item in items:
         try:
             found.append(validate(item))

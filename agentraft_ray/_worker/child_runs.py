@@ -237,7 +237,8 @@ class ChildRuns:
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            logs, call = coordinator.client.logs, coordinator.connection.call
+            logs = coordinator.client.logs
+            call = coordinator.connection.call
             is_outdated = bool(revision.outdated)
             if is_outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
                 revision = dataclasses.replace(revision, outdated=frozenset())
@@ -293,7 +294,8 @@ class ChildRuns:
 
     async def _follow(self, wrapped: _Wrapped, child: ChildRequest, mode: ChildMode) -> RunResult:
         run_id = child.run_id
-        coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)
+        coordinator = wrapped.coordinator.result()
+        work = self._running.get(run_id)
         if work is None or work.done():
             work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, child, mode))
             work.add_done_callback(lambda done: self._forget(run_id, done))
@@ -308,7 +310,8 @@ class ChildRuns:
         for work in running:
             work.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-        coordinators, self._coordinators = self._coordinators, {}
+        coordinators = self._coordinators
+        self._coordinators = {}
         for wrapped in coordinators.values():
             await wrapped.close()
 
@@ -355,7 +358,8 @@ async def _with_receivers(logs: RunLogs, revision: Revision) -> Revision:
 
 async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
     """Create a child that does not exist yet, if it starts with more than its task."""
-    logs, compiled = coordinator.client.logs, coordinator.compiled
+    logs = coordinator.client.logs
+    compiled = coordinator.compiled
     if await logs.store.meta(child.run_id) is not None:
         return
     plan = child.limited(compiled.plan, FREE)
@@ -366,7 +370,9 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
 
 async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode) -> RunResult:
     """Run a child until it finishes or waits, retrying if its store or coordinator is lost."""
-    task, run_id, budget = child.task, child.run_id, child.budget
+    task = child.task
+    run_id = child.run_id
+    budget = child.budget
     while True:
         result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
         if result is None:

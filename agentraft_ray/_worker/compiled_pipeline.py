@@ -220,7 +220,8 @@ class CompiledPipeline:
 
     def new_verifier_of(self, step: int, standing: Iterable[str]) -> Verifier:
         """Return the step's verifier without the members in `Verify.standing`."""
-        ids, declared = frozenset(standing), self.pipeline.block[step % self.plan.width]
+        ids = frozenset(standing)
+        declared = self.pipeline.block[step % self.plan.width]
         general = without(self.verifier, ids) or _EARLIER_VERDICTS
         own = None if declared.verifier is None else without(as_verifier(declared.verifier), ids)
         general = _general_for(declared, general)
@@ -235,7 +236,8 @@ class CompiledPipeline:
         """Raise NonRetryableError if any step's template or check names a value that is missing."""
         if (inputs := frozenset(task.inputs)) in self._valid_inputs:
             return
-        plan, block = self.plan, self.pipeline.block
+        plan = self.plan
+        block = self.pipeline.block
         types = [step.prompt.output if step.prompt else None for step in block]
         for position, verifier in enumerate(self.verifiers):
             checks: list[Callable[..., None]] = [check.check_names for check in checks_in(verifier)]
@@ -360,7 +362,8 @@ def _check_bounds(compiled: CompiledPipeline) -> None:
 
 
 def _verifier_of(step: Step, general: Verifier) -> Verifier:
-    verifier, bound = _combined(step, general), step.vote.bound if step.vote else None
+    verifier = _combined(step, general)
+    bound = step.vote.bound if step.vote else None
     if bound is None or bound.threshold is None:
         return verifier
     from agentraft_ray.verifier.calibration._verifier import ScoreLimit  # noqa: PLC0415 - slow import
@@ -370,7 +373,8 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
 
 def _own_identity(step: Step) -> str:
     """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
-    own, bound = (as_verifier(step.verifier).identity if step.verifier else "", step.bound)
+    own = as_verifier(step.verifier).identity if step.verifier else ""
+    bound = step.bound
     return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
 
 
@@ -397,7 +401,9 @@ def _combined(step: Step, general: Verifier) -> Verifier:
 
 def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:
     """Validate the settings and return the protocol's `Plan` for a pipeline."""
-    retry, budget, limits = settings.retry, settings.budget, settings.limits
+    retry = settings.retry
+    budget = settings.budget
+    limits = settings.limits
     if settings.on_breaker_open not in {"park", "fail"}:
         raise InvalidConfig(
             f"on_breaker_open must be 'park' or 'fail', got {settings.on_breaker_open!r}."

@@ -42,7 +42,8 @@ class WatchedLoop:
 
     def watch(self) -> None:
         """Start watching the running event loop."""
-        self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         with _changing:
             _watched.add(self)
         _start_thread()
@@ -56,7 +57,8 @@ class WatchedLoop:
         elif self._asked_at is not None:
             self._name(loop, time.monotonic() - self._asked_at)
         elif self._busy():
-            self._asked_at, self._suspect = time.monotonic(), ""
+            self._asked_at = time.monotonic()
+            self._suspect = ""
             loop.call_soon_threadsafe(self._on_heartbeat)
 
     def _on_heartbeat(self) -> None:
@@ -66,7 +68,8 @@ class WatchedLoop:
         task = asyncio.current_task(loop)
         job = "" if task is None else self._running(task)
         # A loop that is busy with many short jobs is not blocked by any of them.
-        previous, self._suspect = self._suspect, job
+        previous = self._suspect
+        self._suspect = job
         if blocked_s >= _BLOCKED_S and job and job == previous and job not in self._named:
             self._named.add(job)
             where = at_work(thread=self._thread)
@@ -104,8 +107,9 @@ def _watch_loops() -> None:
 
 def _forget_loops() -> None:
     """Reset the watchdog after a fork, because a child process inherits no threads."""
-    global _thread, _changing
-    _thread, _changing = None, threading.Lock()
+    global _thread, _changing  # noqa: PLW0603
+    _thread = None
+    _changing = threading.Lock()
     _watched.clear()
 
 

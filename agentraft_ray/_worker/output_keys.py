@@ -22,7 +22,8 @@ _MAX_INLINE_KEY_BYTES = 8 * 1024  # A larger sample is compared in a thread.
 
 async def key_of(data: bytes, step: StepFunction, task: Task) -> tuple[bytes | None, bool]:
     """Return the digest of an encoded output's key, and whether it is compared by field."""
-    key, decode = step.key, step.output_type.decode
+    key = step.key
+    decode = step.output_type.decode
     if key is not None and not compares_fields(key):
         value = await in_thread(key, decode(data), task)
         return None if value is None else equality_digest(value), False

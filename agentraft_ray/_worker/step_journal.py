@@ -173,12 +173,11 @@ class StepJournal:
         options: CallOptions,
     ) -> Any:
         """Run or replay a repeatable call. This implements `StepContext.call`."""
-        name, verify, rate_limit = (
-            options.get("name"),
-            options.get("verify"),
-            options.get("rate_limit"),
-        )
-        on_outage, kind = options.get("on_outage", "wait"), options.get("kind", "tool")
+        name = options.get("name")
+        verify = options.get("verify")
+        rate_limit = options.get("rate_limit")
+        on_outage = options.get("on_outage", "wait")
+        kind = options.get("kind", "tool")
         try:
             verifier = None if verify is None else as_verifier(verify, "verify")
         except InvalidConfig as error:
@@ -233,7 +232,8 @@ class StepJournal:
         keyed: bool,
     ) -> Any:
         """Run an effect unless it has already happened. This implements `StepContext.once`."""
-        name, ctx = _checked_name(name), self._ctx
+        name = _checked_name(name)
+        ctx = self._ctx
         key = (
             {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)}
             if keyed
@@ -243,7 +243,8 @@ class StepJournal:
             arguments = digest_of_arguments((args, dict(kwargs)), name)
         except OutputNotEncodable as error:
             self._reject(name, str(error).rstrip("."))
-        declared, checked = self._declaration(fn), {}
+        declared = self._declaration(fn)
+        checked = {}
         if declared is not None:
             # Copy the arguments, so that the caller cannot change them after the rules run.
             args, kwargs = copy.deepcopy((args, dict(kwargs)))
@@ -366,7 +367,8 @@ class StepJournal:
 
     def _describe(self, declared: DeclaredEffect) -> tuple[EffectFunction, OutputType]:
         """Check a declaration, and return the parameters and the result type of its function."""
-        name, function = declared.name, EffectFunction(declared.function)
+        name = declared.name
+        function = EffectFunction(declared.function)
         try:
             _checked_name(name)
         except TypeError as error:
@@ -416,7 +418,8 @@ class StepJournal:
         )
 
     def _start_effect(self, scope: Scope, spec: CallSpec, effect: EffectSpec) -> Any:
-        action, interceptor = f"perform the effect {spec.public_name!r}", self.execution.interceptor
+        action = f"perform the effect {spec.public_name!r}"
+        interceptor = self.execution.interceptor
         self._check_unrestricted(scope, action)
         kind: Callable[..., StepCall] = EffectCall
         if interceptor is None:
@@ -440,7 +443,9 @@ class StepJournal:
         self, child: Child, inputs: ChildInputs, name: str | None, hint: str | None, returns: object
     ) -> Any:
         """Run a step or pipeline as a child run. This implements `StepContext.run`."""
-        pipeline, ctx, parent = child_pipeline(child), self._ctx, self.scope
+        pipeline = child_pipeline(child)
+        ctx = self._ctx
+        parent = self.scope
         self._check_unrestricted(parent, f"run pipeline {pipeline.name!r}")
         if not isinstance(hint, str | None):
             raise TypeError(f"hint must be a string or None, got {type(hint).__name__}.")
@@ -519,7 +524,8 @@ class StepJournal:
 
         A thread waits for the record, so it never receives the key after its step was stopped.
         """
-        scope, execution = self.scope, self.execution
+        scope = self.scope
+        execution = self.execution
         if execution.is_closed and not scope.is_in_effect:
             raise AttemptOver
         outer = scope.effect_id or scope.enclosing_effect()
@@ -785,17 +791,13 @@ def _with_arguments(
     assert spec.trace is not None
     arguments = {**spec.trace.arguments(), **changed.given}
     received = {**(spec.trace.received or dict)(), **changed.given, **changed.received}
-    trace, identity = (
-        dataclasses.replace(spec.trace, arguments=lambda: arguments, received=lambda: received),
-        digest_of_arguments(dict(changed.given), spec.name),
-    )
+    trace = dataclasses.replace(spec.trace, arguments=lambda: arguments, received=lambda: received)
+    identity = digest_of_arguments(dict(changed.given), spec.name)
     spec = dataclasses.replace(
         spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace
     )
-    key, checked = (
-        digest_of_parts(effect.key, identity)[:16],
-        {**effect.arguments, **changed.received},
-    )
+    key = digest_of_parts(effect.key, identity)[:16]
+    checked = {**effect.arguments, **changed.received}
     return spec, dataclasses.replace(effect, key=key, arguments=checked)
 
 

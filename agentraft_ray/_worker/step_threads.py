@@ -177,7 +177,8 @@ class StepThreads:
 def _run_named(fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
     """Call a step function, with the step's name as the thread's name for stack dumps."""
     thread = threading.current_thread()
-    name, thread.name = thread.name, f"agentraft-step {ctx.step_name}"
+    name = thread.name
+    thread.name = f"agentraft-step {ctx.step_name}"
     try:
         return fn(ctx)
     finally:

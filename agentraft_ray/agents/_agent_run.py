@@ -109,7 +109,8 @@ class AgentToolCall:
 
     def identifying(self) -> Mapping[str, Any]:
         """Return the arguments that identify the call as an effect."""
-        given, received = self.normalized, self.received()
+        given = self.normalized
+        received = self.received()
         if given and len(received) == 1 and received.keys().isdisjoint(given):
             # PydanticAI offers the fields of a function's only parameter to the model.
             given = dict.fromkeys(received, normalized(self.arguments, self.schema))
@@ -119,7 +120,8 @@ class AgentToolCall:
         """Return the arguments as the tool's function receives them, by which rules find a call."""
         if self.validated is not None:
             return self.validated
-        arguments, function = self.normalized, function_of(self.tool)
+        arguments = self.normalized
+        function = function_of(self.tool)
         for name, kind in _parameter_types(function).items() if is_routine(function) else ():
             with suppress(Exception):  # The tool rejects invalid arguments itself.
                 arguments[name] = kind.validate_python(arguments[name])
@@ -254,7 +256,8 @@ class AgentRun:
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
-        gate, declared = self.journal.gate, self._declaration(call)
+        gate = self.journal.gate
+        declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.
         refusal = None if call.is_approved else gate.refusal_of_tool(label(call.name))
         if refusal and refusal.action and refusal.action.is_tool:
@@ -277,7 +280,8 @@ class AgentRun:
             results.append(await work())
             return self.codec.pack(results[-1], call.view)
 
-        guard, is_repeatable = self._guard, call.name in self.options.repeatable
+        guard = self._guard
+        is_repeatable = call.name in self.options.repeatable
         if guard.lists(call.name):
             with self.checking():
                 guard.check_parameters(describe_schema(call.name, call.schema))

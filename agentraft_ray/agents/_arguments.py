@@ -115,7 +115,8 @@ def _type_of(schema: Schema) -> Any:
 
 
 def _object(value: dict[str, Any], schema: Schema, root: Schema, depth: int) -> dict[str, Any]:
-    properties, others = schema.get("properties") or {}, schema.get("additionalProperties")
+    properties = schema.get("properties") or {}
+    others = schema.get("additionalProperties")
     required = schema["required"] if isinstance(schema.get("required"), list) else []
     defaults = {
         key: property_schema["default"]

@@ -258,7 +258,8 @@ class _Run(AgentRun):
 
         raising = set_function_tool_failure_error_function(copy.copy(tool), report)
         raising.timeout_error_function = report_timeout
-        name, is_agent = tool.qualified_name, _agent_of(tool) is not None
+        name = tool.qualified_name
+        is_agent = _agent_of(tool) is not None
 
         async def work(context: ToolContext[Any], arguments: str) -> Any:
             mcp_results: list[Any] = []
@@ -308,7 +309,8 @@ class _Run(AgentRun):
             needs_approval if callable(tool.needs_approval) else tool.needs_approval
         )
         # The timeout applies inside the recorded call, where it also ends an effect.
-        recorded.on_invoke_tool, recorded.timeout_seconds = invoke, None
+        recorded.on_invoke_tool = invoke
+        recorded.timeout_seconds = None
         return recorded
 
 
@@ -466,7 +468,8 @@ def _input(prompt: Any) -> Any:
 def _content(part: str | File) -> dict[str, Any]:
     if isinstance(part, str):
         return {"type": "input_text", "text": part}
-    data, extension = base64.b64encode(part.read()).decode(), EXTENSIONS[part.media_type]
+    data = base64.b64encode(part.read()).decode()
+    extension = EXTENSIONS[part.media_type]
     url = f"data:{part.media_type};base64,{data}"
     if part.media_type.startswith("image/"):
         return {"type": "input_image", "image_url": url, "detail": "auto"}

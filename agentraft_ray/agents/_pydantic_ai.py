@@ -172,7 +172,8 @@ def pydantic_ai(
     make_deps = options.state_factory(deps, "deps")
 
     async def run_agent(run: AgentRun) -> Any:
-        ctx, history = run.ctx, await _load_history(message_history, run.ctx)
+        ctx = run.ctx
+        history = await _load_history(message_history, run.ctx)
         with _final_errors(run), contextlib.ExitStack() as overrides:
             for other in sub_agents:
                 # The tool that runs such an agent handles its deferred calls.
@@ -419,7 +420,8 @@ def _function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> dict[str, objec
 
 
 def _may_add_tools(capability: AbstractCapability[Any]) -> bool:
-    kind, hooks = type(capability), ("for_run", "get_toolset", "get_wrapper_toolset")
+    kind = type(capability)
+    hooks = ("for_run", "get_toolset", "get_wrapper_toolset")
     return kind.__name__ != "ToolSearch" and any(  # Every agent has a `ToolSearch`.
         getattr(kind, hook) is not getattr(AbstractCapability, hook) for hook in hooks
     )

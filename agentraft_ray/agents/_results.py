@@ -12,7 +12,8 @@ from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.instances import is_data_class
 from agentraft_ray.errors import OutputNotEncodable
 
-_SHOWN, _TYPED = "shown", "agentraft:typed"
+_SHOWN = "shown"
+_TYPED = "agentraft:typed"
 
 
 @dataclass

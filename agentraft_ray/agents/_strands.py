@@ -131,7 +131,8 @@ def strands(
     make_state = options.state_factory(invocation_state, "invocation_state")
 
     async def run_agent(run: AgentRun) -> Any:
-        ctx, hooks = run.ctx, _Hooks(run, answers or {})
+        ctx = run.ctx
+        hooks = _Hooks(run, answers or {})
         agent = await user_threads.run(factory, ctx)
         try:
             with run.checking():
@@ -179,7 +180,8 @@ class _Hooks:
                 f"make_agent must return an Agent, got {type(leader).__name__}. Make each node of "
                 "a Graph a step, or run the Graph in a tool. Replace a Swarm with agent.as_tool()."
             )
-        agents, tools = [leader], dict[str, object]()
+        agents = [leader]
+        tools = dict[str, object]()
         for agent in agents:
             tools |= agent.tool_registry.registry
             inner = map(_agent_of, agent.tool_registry.registry.values())
@@ -208,11 +210,13 @@ class _Hooks:
 
     async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
         """Ask a human about an interrupt, and return the content block that resumes it."""
-        calls, schema = self._calls_of(interrupt), self._answer_types.get(interrupt.name)
+        calls = self._calls_of(interrupt)
+        schema = self._answer_types.get(interrupt.name)
         response: Any
         if calls and interrupt.name == HumanInTheLoop.name and schema is None:
             is_approved = await self._run.approve(calls[0]["name"], calls[0]["input"])
-            response, answers = "yes" if is_approved else HumanAnswer("no"), []
+            response = "yes" if is_approved else HumanAnswer("no")
+            answers = []
         else:
             reason = interrupt.reason
             shown = reason if isinstance(reason, str) else as_json(reason)
@@ -261,17 +265,23 @@ class _Hooks:
         self, context: ExecuteToolContext, proceed: Callable[..., AsyncIterator[Any]]
     ) -> AsyncIterator[Any]:
         """Record a tool call. The events of a streaming tool follow when the tool has finished."""
-        tool, use, events = context.tool, context.tool_use, list[Any]()
+        tool = context.tool
+        use = context.tool_use
+        events = list[Any]()
         if tool is None or tool.tool_type == "structured_output":
             async for event in proceed(context):
                 yield event
             return
-        key, arguments, schema = as_json(use), use["input"], tool.tool_spec["inputSchema"]
+        key = as_json(use)
+        arguments = use["input"]
+        schema = tool.tool_spec["inputSchema"]
         schema = schema.get("json", schema)
         if self._answers.get(key) and self._run.options.other_tools({use["name"]: tool}):
             # Only the interrupt makes this tool an effect, whose action depends on the answers.
-            arguments, schema = {"input": arguments, "answers": self._answers[key]}, {}
-        is_agent, is_approved = _agent_of(tool) is not None, key in self._answers
+            arguments = {"input": arguments, "answers": self._answers[key]}
+            schema = {}
+        is_agent = _agent_of(tool) is not None
+        is_approved = key in self._answers
         call = AgentToolCall(
             use["name"], arguments, schema, tool, _view, None, is_approved, is_agent
         )
@@ -314,7 +324,8 @@ class _Hooks:
         events: list[Any],
     ) -> Any:
         """Run a tool and return its result. Its other events are added to `events`."""
-        name, state = context.tool_use["name"], _state_of(context.agent)
+        name = context.tool_use["name"]
+        state = _state_of(context.agent)
         try:
             *events[:], last = [event async for event in proceed(context)]
         except InterruptException as stop:
@@ -327,7 +338,8 @@ class _Hooks:
         if not isinstance(last, ToolResultEvent):
             events.append(last)
             raise ToolPaused(json.dumps(asdict(last.interrupts[0]), default=str))
-        result, error = dict(last.tool_result), last.exception
+        result = dict(last.tool_result)
+        error = last.exception
         if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
@@ -395,7 +407,8 @@ async def _invoke(
 
 
 def _output(result: AgentResult, *, is_denied: bool) -> Any:
-    reason, text = result.stop_reason, text_of(result.message.get("content", ()))
+    reason = result.stop_reason
+    text = text_of(result.message.get("content", ()))
     if reason.startswith("limit_"):
         raise NonRetryableError(
             f"The agent reached its limit on {reason.removeprefix('limit_')}. Increase it with "

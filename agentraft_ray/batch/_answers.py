@@ -107,7 +107,8 @@ def readings_of(
 
     If the answer `is_exact`, a human has entered its final form, which no parser may change.
     """
-    readings, typed = [_like(output, one) for one in _readings(answer, output)], []
+    readings = [_like(output, one) for one in _readings(answer, output)]
+    typed = []
     for reading in readings:
         with contextlib.suppress(Exception):  # A user's parser may raise anything.
             typed.append(

@@ -12,7 +12,8 @@ __all__ = ["rows_at", "without_views"]
 
 def without_views(field: Any) -> Any:
     """Return a `pyarrow.Field` with ordinary text and binary types, at any depth."""
-    pa, kind = arrow(), field.type
+    pa = arrow()
+    kind = field.type
     if pa.types.is_string_view(kind):
         kind = pa.large_string()
     elif pa.types.is_binary_view(kind):
@@ -23,7 +24,8 @@ def without_views(field: Any) -> Any:
     elif pa.types.is_struct(kind):
         kind = pa.struct(map(without_views, kind))
     elif pa.types.is_map(kind):
-        keys, items = without_views(kind.key_field), without_views(kind.item_field)
+        keys = without_views(kind.key_field)
+        items = without_views(kind.item_field)
         kind = pa.map_(keys, items, kind.keys_sorted)
     elif pa.types.is_large_list(kind):
         kind = pa.large_list(without_views(kind.value_field))

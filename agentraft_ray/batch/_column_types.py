@@ -52,7 +52,8 @@ _WRITTEN_AS_TEXT = ("text", "decimal", "date")  # A column that mixes them holds
 _NUMBERS = (int, float, Decimal, type(None))
 _MAX_DEPTH = 6
 _MIN_SCALE = 9  # BigQuery's NUMERIC has as many places. Most tables then share one schema.
-_BLOCK_DIGITS, _BLOCK_SCALE = 38, 18
+_BLOCK_DIGITS = 38
+_BLOCK_SCALE = 18
 _ROUNDED = f"A decimal was rounded to {_BLOCK_SCALE} places. rows() returns it exactly."
 MISFIT = "The output does not fit its columns. rows() returns all of it."
 _UNCOMPUTED = "Computed fields are empty. Export from the program that defines their classes."
@@ -303,7 +304,8 @@ def required(annotation: Any) -> Any:
 def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnType:
     """Return the column type for a Python type within the classes `outer`."""
     kind = required(annotation)
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if origin in UNIONS and all(bare(member) in _NUMBERS for member in arguments):
         return ColumnType("decimal" if Decimal in map(bare, arguments) else "float")
     if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
@@ -332,7 +334,8 @@ def _type_of_class(kind: type, outer: tuple[type, ...]) -> ColumnType:
         if info.exclude:
             parts[key] = ColumnType("excluded")
     for key, info in getattr(kind, "model_computed_fields", {}).items():
-        returned, getter = info.return_type, info.wrapped_property
+        returned = info.return_type
+        getter = info.wrapped_property
         with contextlib.suppress(NameError, KeyError):
             returned = typing.get_type_hints(getattr(getter, "fget", None) or getter.func)["return"]
         parts[key] = replace(type_of_annotation(returned, outer), is_computed=True)

@@ -19,14 +19,18 @@ __all__ = ["INITIAL_CONCURRENCY", "AdaptiveConcurrency"]
 
 INITIAL_CONCURRENCY = 100
 _MAX_CONCURRENCY = 4_000  # The default ceiling bounds the memory of rows in progress.
-_MIN_SAMPLE, _SAMPLE = 10, 50
+_MIN_SAMPLE = 10
+_SAMPLE = 50
 _MIN_ROUND_S = 0.5
 _QUORUM = 0.9  # A round does not wait for the slowest rows of its sample.
 _FULL = 0.8  # The share of the limit that must be in use before the limit grows.
-_MIN_GROWTH, _MAX_GROWTH = 0.03, 0.5
+_MIN_GROWTH = 0.03
+_MAX_GROWTH = 0.5
 _LATENCY_CUT = 0.75
 _DEEPEST_CUT = 0.25  # The share of the limit that remains after a round of refusals.
-_LEVEL_LATENCY, _HIGH_LATENCY = 1.25, 1.6  # Multiples of the baseline.
+# Multiples of the baseline.
+_LEVEL_LATENCY = 1.25
+_HIGH_LATENCY = 1.6
 _REST_ROUNDS = 4
 _FUTILE = 0.6  # Cuts are undone if they leave this share of the throughput and bring no relief.
 _FUTILE_ROUNDS = 3  # Refusals that outlast the cuts of this many rounds do not depend on the load.
@@ -91,8 +95,11 @@ class AdaptiveConcurrency:
     def note_effect(self) -> None:
         """Make the initial limit the ceiling, unless the user has chosen a ceiling."""
         if not self._is_explicit and self._ceiling_cause != "effects":
-            self._ceiling, self._ceiling_cause = INITIAL_CONCURRENCY, "effects"
-            self._cause, self._before_growth, self._before_cuts = "ramp_up", None, None
+            self._ceiling = INITIAL_CONCURRENCY
+            self._ceiling_cause = "effects"
+            self._cause = "ramp_up"
+            self._before_growth = None
+            self._before_cuts = None
             self._cut_rounds = []
             self._begin(self.limit)
 
@@ -164,7 +171,8 @@ class AdaptiveConcurrency:
         latency_s = max(statistics.fmean(latencies_s), 1e-9)
         # Two standard errors keep random durations from looking like a rise.
         least_s = latency_s - 2 * statistics.stdev(latencies_s) / math.sqrt(current.size)
-        before_growth, self._before_growth = self._before_growth, None
+        before_growth = self._before_growth
+        self._before_growth = None
         self._tolerated *= _TOLERANCE_DECAY
         if current.is_overloaded:
             return self._after_refusals()
@@ -195,7 +203,8 @@ class AdaptiveConcurrency:
             share = sum(len(r.refused) for r in rounds[1:]) / sum(
                 len(r.started) for r in rounds[1:]
             )
-            self._tolerated, self._cut_rounds = 2 * share, []
+            self._tolerated = 2 * share
+            self._cut_rounds = []
             if self._tolerated <= _MAX_TOLERATED_FOR_GROWTH:
                 return rounds[0].limit
             return min(rounds[0].limit, max(self.limit, INITIAL_CONCURRENCY))
@@ -207,7 +216,8 @@ class AdaptiveConcurrency:
 
     def _grow(self) -> int:
         self._cut_rounds = []
-        growth, self._growth = self._growth, min(_MAX_GROWTH, 2 * self._growth)
+        growth = self._growth
+        self._growth = min(_MAX_GROWTH, 2 * self._growth)
         if growth == _MAX_GROWTH:  # Smaller steps only probe the known bottleneck.
             self._cause = "ramp_up"
         if self.limit < self._ceiling:
@@ -215,13 +225,16 @@ class AdaptiveConcurrency:
         return math.ceil(self.limit * (1 + growth))
 
     def _slow_down(self, cause: Bottleneck) -> None:
-        self._cause, self._growth, self._rest = cause, _MIN_GROWTH, _REST_ROUNDS
+        self._cause = cause
+        self._growth = _MIN_GROWTH
+        self._rest = _REST_ROUNDS
 
     def _cut(self, latency_s: float) -> int:
         """Return a lower limit, or the earlier limit if the load was not the cause."""
         level = _Level(self.limit, self.limit / latency_s)
         before = self._before_cuts = self._before_cuts or level
         if level.rows_per_s < _FUTILE * before.rows_per_s:
-            self._baseline_s, self._before_cuts = latency_s, None
+            self._baseline_s = latency_s
+            self._before_cuts = None
             return before.limit
         return int(self.limit * _LATENCY_CUT)

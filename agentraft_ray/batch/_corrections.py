@@ -122,7 +122,8 @@ async def _checked(
 ) -> HumanDecision:
     """Return the correction that an auditor's value makes, or raise InvalidConfig."""
     data = await payload_data(client.logs, state.run_id, entered.output, result.position)
-    value, old = edit_json(decode_output(data)), await read_output(client, state)
+    value = edit_json(decode_output(data))
+    old = await read_output(client, state)
     edit = CommandReceived(entered.id, "edit", value=value, by=entered.by, data=old)
     return replace(correction(state, result, edit, compiled), about="label")
 

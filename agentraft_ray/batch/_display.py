@@ -57,7 +57,8 @@ def counting(
     activity: str, total: int | None, unit: str = "rows", *, is_enabled: bool
 ) -> Iterator[Callable[[int], None]]:
     """Yield a function that counts units, and shows a long pass like `default_progress`."""
-    done, due_at = 0, time.monotonic() + _QUIET_S
+    done = 0
+    due_at = time.monotonic() + _QUIET_S
     is_shown = is_enabled and (in_notebook() or in_ray_job() or stderr_is_terminal())
     bar: _NotebookBar | ProgressLine | None = None
 

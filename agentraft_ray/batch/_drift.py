@@ -33,7 +33,8 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
     bounds = {at: step.bound for at, step in steps if step.bound}
     if not bounds:
         return
-    size, rows = (await table.head()).size, []
+    size = (await table.head()).size
+    rows = []
     positions = random.Random(0).sample(range(size), min(size, _MAX_ROWS))  # noqa: S311
     for entry in await table.entries(positions):
         with suppress(RunExpired, RunNotFound):

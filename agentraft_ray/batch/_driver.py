@@ -205,7 +205,8 @@ class BatchDriver:
             await on_started()
             await self._drain()
 
-        self._slots, self._concurrency = slots, slots.rule
+        self._slots = slots
+        self._concurrency = slots.rule
         await self._supervised(run())
         return rows
 
@@ -382,7 +383,8 @@ class BatchDriver:
 
     async def _start(self, block: Sequence[_RowTask], slots: RowSlots | None = None) -> bool:
         """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
-        slots, is_complete = slots or self._slots, True
+        slots = slots or self._slots
+        is_complete = True
         block = [row for row in block if row.entry.position not in self._rows]
         async with slots.turn if block else contextlib.nullcontext():
             for entry, task in block:
@@ -422,7 +424,8 @@ class BatchDriver:
                 return
 
     async def _admit_queued(self) -> None:
-        stalled_since, ended = time.monotonic(), self._head.ended
+        stalled_since = time.monotonic()
+        ended = self._head.ended
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_ADMISSION_POLL_S if self._starts else None):
@@ -446,7 +449,8 @@ class BatchDriver:
                     for work in self._rows.values()
                 )
             ):
-                stalled_since, ended = time.monotonic(), head.ended
+                stalled_since = time.monotonic()
+                ended = head.ended
             elif time.monotonic() - stalled_since > self._client.lease_ttl_s:
                 await self._adopt_running()
                 stalled_since = time.monotonic()
@@ -455,12 +459,14 @@ class BatchDriver:
         self, positions: Sequence[int], transaction: Transaction
     ) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
-        head, rule = transaction.head, self._concurrency
+        head = transaction.head
+        rule = self._concurrency
         if head.has_effects:
             rule.note_effect()
         head.pace = (rule.limit, rule.bottleneck)
         for position in positions:
-            entry, work = transaction.get(position), self._rows.get(position)
+            entry = transaction.get(position)
+            work = self._rows.get(position)
             # The start may have been cancelled while this change was queued.
             is_stopped = self._starts[position].cancelled()
             # A row with other content may have taken this row's id.
@@ -543,7 +549,8 @@ class BatchDriver:
 
     async def _note_version(self, work: _Work) -> None:
         """Record that a run continues with other settings or code. Raises FingerprintMismatch."""
-        run_id, generation = self._table.run_id(work.entry), work.entry.generation
+        run_id = self._table.run_id(work.entry)
+        generation = work.entry.generation
 
         def add(_: Head, entry: Entry) -> Entry | None:
             version = self._version.added_to(entry.version)
@@ -558,7 +565,8 @@ class BatchDriver:
 
     async def _execute(self, work: _Work) -> None:
         """Follow a run until it ends or cannot continue, and record its waits and its result."""
-        entry, coordinator = work.entry, self._coordinator
+        entry = work.entry
+        coordinator = self._coordinator
         task = work.task if self._may_be_new(entry) else None
         budget = None if task is None else self._budget
 
@@ -568,7 +576,8 @@ class BatchDriver:
             work.wait = wait
             work.wake()
 
-        run_id, seen = self._table.run_id(entry), None
+        run_id = self._table.run_id(entry)
+        seen = None
         running = asyncio.create_task(
             coordinator.connection.run(run_id, task, budget, coordinator.on_event, note)
         )
@@ -646,7 +655,8 @@ class BatchDriver:
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
         """Record that a row cannot be started, resumed or retried."""
-        position, cause = work.entry.position, error_cause(error)
+        position = work.entry.position
+        cause = error_cause(error)
         if work.entry.redo is not None:
             work.entry = await self._table.update(position, partial(_redo_failed, cause["reason"]))
             if work.entry.status in FINISHED:
@@ -666,7 +676,8 @@ class BatchDriver:
     # --- watching the batch ---
 
     async def _watch(self) -> None:
-        progress_at, succeeded = time.monotonic(), self._head.counts["succeeded"]
+        progress_at = time.monotonic()
+        succeeded = self._head.counts["succeeded"]
         while True:
             await asyncio.sleep(_TICK_S)
             await self._poll_released(CHUNK_ROWS)
@@ -676,7 +687,8 @@ class BatchDriver:
             if self._head.pause is not None:
                 await self._release_parked()
             elif self._head.counts["succeeded"] != succeeded:
-                progress_at, succeeded = time.monotonic(), self._head.counts["succeeded"]
+                progress_at = time.monotonic()
+                succeeded = self._head.counts["succeeded"]
             elif is_failing(self._head) or (
                 time.monotonic() - progress_at
                 > _BREAKER_COOLDOWNS * self._coordinator.compiled.policy.cooldown_s + _TICK_S

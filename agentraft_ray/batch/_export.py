@@ -125,7 +125,8 @@ def replaced_names(folder: Location, name: str) -> list[str]:
 
 def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     """Return True if an export would replace the input, or add files to it."""
-    written, read = PurePosixPath(resolved(destination)), PurePosixPath(source)
+    written = PurePosixPath(resolved(destination))
+    read = PurePosixPath(source)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
     if {*"*?["} & {*source} and matches_glob([*written.parts], [*read.parts]):
@@ -144,7 +145,8 @@ class Exporter:
         escapes: bool,
         labels: Sequence[str],
     ) -> None:
-        self._escapes, self._labels = escapes, labels
+        self._escapes = escapes
+        self._labels = labels
         self._results = results
         self._suffix = _suffix(destination)
         self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.records()

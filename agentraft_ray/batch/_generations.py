@@ -76,7 +76,8 @@ class Generations:
         return await self.table.update(entry.position, switch)
 
     async def _next(self, entry: Entry, redo: Redo, *, may_be_new: bool) -> Entry:
-        client, run_id = self.coordinator.client, self.table.run_id(entry)
+        client = self.coordinator.client
+        run_id = self.table.run_id(entry)
         task = None if entry.correction is None else entry.correction.task
         if may_be_new and await client.store.meta(run_id) is None:
             if task is None:
@@ -93,7 +94,8 @@ class Generations:
             return await self._restart(entry, redo, task)
         if await self.table.entries([entry.position]) != [entry]:
             return entry  # Another driver may be running the row. `advance` discards the result.
-        root, latest = self.table.run_id(entry, 0), _latest_task(entry, state)
+        root = self.table.run_id(entry, 0)
+        latest = _latest_task(entry, state)
         await require_task(client.logs, root, latest, if_restricted=not entry.input_changed)
         if latest is None:
             return entry
@@ -116,7 +118,8 @@ class Generations:
 
     async def _restart(self, entry: Entry, redo: Redo, task: TaskRecord) -> Entry:
         """Start the corrected task of a row whose run has expired."""
-        logs, run_id = self.coordinator.client.logs, partial(self.table.run_id, entry)
+        logs = self.coordinator.client.logs
+        run_id = partial(self.table.run_id, entry)
         if await self.table.entries([entry.position]) != [entry]:
             return entry
         await require_task(logs, run_id(0), task)
@@ -135,7 +138,8 @@ class Generations:
             is_read=is_read,
             decided=decided,
         ):
-            is_read, generation = False, generation + 1
+            is_read = False
+            generation = generation + 1
         return _next_generation(entry, generation, self.version.id)
 
     async def _needs_fork(self, entry: Entry, redo: Redo, state: RunState) -> bool:
@@ -155,7 +159,9 @@ class Generations:
 
     async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
         """Return the steps with a stored output that is wrong, or that another version produced."""
-        old, new, logs = state.plan, self._plan, self.coordinator.client.logs
+        old = state.plan
+        new = self._plan
+        logs = self.coordinator.client.logs
         version = version_after(entry, state.versions)
         edited = await self.version.changed_steps(self.table, version)
         before, after = (
@@ -179,7 +185,8 @@ class Generations:
         }
 
     async def _reopen(self, entry: Entry, redo: Redo, state: RunState) -> None:
-        logs, end = self.coordinator.client.logs, state.finished
+        logs = self.coordinator.client.logs
+        end = state.finished
         if end is None or end.outcome == "succeeded":
             return
         if end.error is not None and batch_stop(end.error.fields) is not None:
@@ -209,7 +216,8 @@ class Generations:
         self, entry: Entry, redo: Redo, origin: RunState, task: TaskRecord | None
     ) -> int:
         """Create the next run of a row unless it exists, and return its generation."""
-        client, plan = self.coordinator.client, self._plan
+        client = self.coordinator.client
+        plan = self._plan
         changed = await self._changed_steps(entry, origin) | {redo.step}
         kept = set(map(origin.plan.name, filter(origin.is_committed, range(origin.plan.size))))
         kept = kept - changed if task is None or is_same(task, origin.task) else set()
@@ -217,7 +225,8 @@ class Generations:
         step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
         if checked := await self._new_checks.kept(entry, redo, origin):
             step = checked.first_missing(plan)
-        wanted, generation = (step, task or origin.task, plan.fingerprint), entry.generation + 1
+        wanted = (step, task or origin.task, plan.fingerprint)
+        generation = entry.generation + 1
         while meta := await client.store.meta(new_id := self.table.run_id(entry, generation)):
             if await self.table.entries([entry.position]) != [entry]:
                 return generation  # `advance` discards the result.

@@ -38,7 +38,8 @@ async def entries_of_block(
 
     results = []
     for start in range(0, len(placed), CHUNK_ROWS):
-        part, duplicates = placed[start : start + CHUNK_ROWS], []
+        part = placed[start : start + CHUNK_ROWS]
+        duplicates = []
         for (given, _), entry in zip(
             part, await table.entries([position for _, position in part]), strict=True
         ):

@@ -78,7 +78,8 @@ class Grader:
         assert entry.answer is not None
         if data is None:
             return "no_result"
-        output, answer = PastType(self.step.output_type).decode(data), decode_output(entry.answer)
+        output = PastType(self.step.output_type).decode(data)
+        answer = decode_output(entry.answer)
         return _GRADES[await matches_answer(output, answer, self.step, task, self.compare)]
 
     async def _task(self, entry: Entry, stored: TaskRecord | None) -> Task:
@@ -88,7 +89,9 @@ class Grader:
         return Task(stored.goal, decode_output(stored.inputs), stored.id)
 
     async def _first_output(self, entry: Entry) -> bytes | None:
-        logs, run_id, reply = self.client.logs, self.table.run_id(entry), entry.first_reply
+        logs = self.client.logs
+        run_id = self.table.run_id(entry)
+        reply = entry.first_reply
         with contextlib.suppress(*_UNREADABLE):
             if reply.digest and (record := await logs.record(run_id, reply.position)) is not None:
                 inline = next((payload.data for payload in payloads_of(record)), None)

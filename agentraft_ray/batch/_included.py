@@ -43,10 +43,15 @@ class Included:
             )
         if len({*steps}) < len(steps):
             raise InvalidConfig(f"steps must name each step once, got {steps!r}.")
-        self._client, self._settings, self._layout = client, settings, layout
-        self._inputs, self._steps = inputs, steps
+        self._client = client
+        self._settings = settings
+        self._layout = layout
+        self._inputs = inputs
+        self._steps = steps
         self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
-        self._has_read, self._expired, self._unstarted = False, 0, 0
+        self._has_read = False
+        self._expired = 0
+        self._unstarted = 0
 
     async def read(
         self, table: BatchTable, entries: Sequence[Entry]
@@ -108,7 +113,8 @@ class Included:
                 if self._settings.reads(str(name)) and str(name) not in entry.dropped:
                     cells[str(name)] = value
         else:
-            kinds, column = self._layout.kinds, self._settings.id_column
+            kinds = self._layout.kinds
+            column = self._settings.id_column
             files = [name for name, kind in kinds.items() if kind == "file"]
             if len(files) == len(entry.locations) == 1:
                 cells[files[0]] = entry.locations[0]
@@ -125,7 +131,8 @@ class Included:
         return {name: cells.get(name) for name in self._inputs}
 
     async def _outputs(self, log: FoldedLog) -> Record:
-        state, found = log.state, {}
+        state = log.state
+        found = {}
         steps = {name: at for name in self._steps if (at := state.plan.index_of(name)) is not None}
         self._unseen["steps"] -= steps.keys()
         outputs = self._client.outputs_of(state, None)
@@ -170,7 +177,8 @@ async def tasks_of_rows(
     tasks = [(rows[run_id], task) for run_id, task in (await logs.tasks([*rows])).items()]
     # A later run may have received a renamed file.
     moved = [table.run_id(entry) for entry, task in tasks if task.locations != entry.locations]
-    later, found = await logs.tasks(moved), {}
+    later = await logs.tasks(moved)
+    found = {}
     for entry, task in tasks:
         latest = later.get(table.run_id(entry))
         found[entry.position] = entry.located(

@@ -92,7 +92,8 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
     """
     folder, pattern = _split_glob(url)
     system = _RemoteFiles(folder) if remote_url(url) else _LocalFiles(folder)
-    root, depth = system.root, math.inf if "**" in pattern else len(pattern)
+    root = system.root
+    depth = math.inf if "**" in pattern else len(pattern)
     location = remote_url(folder) or root
     names = (
         []
@@ -174,7 +175,8 @@ def _reject_datasets(location: str, names: list[str]) -> None:
             kind = "Lance"
             rows = f"lance.dataset({folder.removesuffix('/data')!r}).scanner().to_reader()"
         elif str(PurePosixPath(name).with_name("state.json")) in known:
-            kind, rows = "Hugging Face", f"datasets.load_from_disk({folder!r})"
+            kind = "Hugging Face"
+            rows = f"datasets.load_from_disk({folder!r})"
         else:
             continue
         raise InvalidConfig(

@@ -55,8 +55,10 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
     """
     stored = batch_account(logs, table.name)
     while True:
-        old, head = await stored.read(), await table.head()
-        settings, charged = head.settings, Cost(head.charged.tokens, head.charged.usd_at_least)
+        old = await stored.read()
+        head = await table.head()
+        settings = head.settings
+        charged = Cost(head.charged.tokens, head.charged.usd_at_least)
         if not head.has_budget:
             if old is None:
                 return
@@ -83,7 +85,8 @@ def run_budget(settings: BatchSettings, plan: Plan) -> Budget | None:
 
 def _rows_covered(head: Head) -> int:
     """Return how many of the largest rows so far the budget covers, or -1 if nothing is left."""
-    tokens, usd = head.settings.budget_tokens, head.settings.budget_usd
+    tokens = head.settings.budget_tokens
+    usd = head.settings.budget_usd
     left = Amount.of(Cost(tokens or 0, usd or 0.0)) - head.charged
     resources = (
         (tokens, left.tokens, head.largest.tokens),
@@ -98,7 +101,8 @@ def _rows_covered(head: Head) -> int:
 
 def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "paused"]:
     """Return a pending row's entry marked as running, or the reason why it cannot start."""
-    settings, running = head.settings, head.counts["running"]
+    settings = head.settings
+    running = head.counts["running"]
     _check_canary(head)
     if head.pause is not None:
         return "paused"
@@ -132,7 +136,8 @@ def _start_turn(head: Head, entry: Entry) -> None:
 
 
 def _budget_reason(head: Head, needed: Amount) -> str:
-    settings, parts = head.settings, []
+    settings = head.settings
+    parts = []
     if settings.budget_tokens is not None:
         parts.append(
             f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens are spent, and a row "
@@ -224,7 +229,8 @@ def _mark_of(entry: Entry, totals: RunTotals) -> Mark:
 
 def _excess(head: Head, turn: int, mark: Mark) -> str:
     """Describe how the rows that started around a turn exceed the failure limit, or return ""."""
-    order, rate = head.order, head.settings.max_failure_rate
+    order = head.order
+    rate = head.settings.max_failure_rate
     size = min(len(order.marks), RATE_ROWS)
     # A row that passes can be the first to complete a window.
     if rate is not None and size >= _MIN_RECENT and (mark is Mark.FAILED or size < RATE_ROWS):
@@ -255,7 +261,8 @@ def _check_canary(head: Head) -> None:
         or head.pause is not None
     ):
         return
-    marks, rate = head.canary_marks, head.settings.max_failure_rate
+    marks = head.canary_marks
+    rate = head.settings.max_failure_rate
     failed = len(marks) - marks.count(Mark.PASSED)
     is_over_rate = rate is not None and marks.count(Mark.FAILED) > rate * size
     if is_over_rate or failed > max(_NEARLY_ALL, rate or 0) * size:
@@ -271,7 +278,8 @@ def _check_canary(head: Head) -> None:
 
 
 def _advice(head: Head) -> str:
-    rate, disputed = head.settings.max_failure_rate, _disputed_field(head)
+    rate = head.settings.max_failure_rate
+    disputed = _disputed_field(head)
     remedy = (
         "set max_failure_rate=1" if rate is None or disputed else f"raise max_failure_rate={rate:g}"
     )
@@ -281,7 +289,8 @@ def _advice(head: Head) -> str:
 def pause(head: Head, kind: PauseKind, reason: str, failure: str = "") -> None:
     """Stop new rows from starting. If the batch is already paused, its reason is kept."""
     if head.pause is None:
-        head.pause, head.pause_failure = (kind, reason), failure
+        head.pause = (kind, reason)
+        head.pause_failure = failure
 
 
 def unpause(head: Head) -> None:
@@ -291,9 +300,12 @@ def unpause(head: Head) -> None:
     over.
     """
     if head.pause is not None:
-        head.pause, head.canary_marks, head.blocked = None, b"", 0
+        head.pause = None
+        head.canary_marks = b""
+        head.blocked = 0
         head.pause_failure = None
         head.order.forget()
-        head.disputed, head.disputed_since = (), head.ended
+        head.disputed = ()
+        head.disputed_since = head.ended
         if head.canary_started is not None:
             head.canary_started = 0

@@ -126,7 +126,9 @@ async def read_output(client: Client, state: RunState) -> bytes:
 
 def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     """Return a row with the outcome of its run."""
-    result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
+    result = outcome.result
+    totals = outcome.result.totals
+    waits = outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
     cause = wait_cause(waits) if waits else _result_cause(result)
@@ -231,9 +233,11 @@ def applied(
 
 def objection_cause(decision: HumanDecision) -> Cause:
     """Return the cause of a row that has succeeded with an output that a human has found wrong."""
-    kind, reason = "LabelledWrong", describe_objection(decision)
+    kind = "LabelledWrong"
+    reason = describe_objection(decision)
     if is_unchecked_correction(decision):
-        kind, reason = CORRECTION_PENDING, f"{reason} Run the batch to apply the correct value."
+        kind = CORRECTION_PENDING
+        reason = f"{reason} Run the batch to apply the correct value."
     reason = _short(f"{reason} {decision.note}".rstrip())
     return Cause(cause_kind=kind, cause=f"{kind}:{decision.name}", reason=reason)
 
@@ -245,10 +249,12 @@ def is_unchecked_correction(decision: HumanDecision) -> bool:
 
 
 def _result_cause(result: RunResult) -> Cause:
-    cause, reason = _cause_of(result), result.error or ""
+    cause = _cause_of(result)
+    reason = result.error or ""
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
-        cause, reason = f"RejectedByReviewer:{step}", f"step {step!r}: {rejection}"
+        cause = f"RejectedByReviewer:{step}"
+        reason = f"step {step!r}: {rejection}"
     if result.success and (kept := [effect for effect in result.effects if effect.is_kept]):
         calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
         reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
@@ -333,7 +339,8 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
 
 async def decided_rows(client: Client, table: BatchTable, held: Sequence[str] = ()) -> list[Entry]:
     """Return the rows with a decision in their inbox, or with one of the runs in `held`."""
-    kinds, found = {*DECISION_OF, "wake"}, list[Entry]()  # A decided child wakes its parent.
+    kinds = {*DECISION_OF, "wake"}  # A decided child wakes its parent.
+    found = list[Entry]()
     async for entries in table.scan(
         ["waiting", "running", "failed"] if held else ["waiting", "running"]
     ):

@@ -16,7 +16,8 @@ __all__ = ["add_output_type", "columns_in_use"]
 def add_output_type(head: Head, declared: OutputType) -> None:
     """Record the output type of `head.version`. See `merged` for the errors."""
     if not (head.ended or head.outdated or head.counts["running"]):
-        head.columns, head.version_columns = {}, {}
+        head.columns = {}
+        head.version_columns = {}
     known = _columns_of(head, head.versions)
     head.columns = merged(head.columns, declared)
     known[head.version] = union(known.pop(head.version, {}), merged({}, declared))

@@ -88,7 +88,10 @@ class Planner:
     """The maker of one plan. Call `read` if there is an input, then `plan`, `apply` and `rows`."""
 
     def __init__(self, logs: RunLogs, table: BatchTable, head: Head, request: PlanRequest) -> None:
-        self._logs, self._table, self._head, self._request = logs, table, head, request
+        self._logs = logs
+        self._table = table
+        self._head = head
+        self._request = request
         self._spool = Spool(logs)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
@@ -124,7 +127,8 @@ class Planner:
 
     def stream(self, reader: RowReader) -> None:
         """Use the input of a batch without rows, which needs no comparison."""
-        self._stream, self._skipped = reader, reader.skipped
+        self._stream = reader
+        self._skipped = reader.skipped
 
     async def read(self, reader: RowReader, *, is_reference: bool = False) -> None:
         """Read the whole input, unless the batch is known to have exactly its rows.
@@ -168,7 +172,8 @@ class Planner:
 
         The entries are checked too, because other inputs and interrupted plans change them.
         """
-        known, found = self._head.known_input, RowChecksum()
+        known = self._head.known_input
+        found = RowChecksum()
         if known is None or known[0] != reader.digest:
             return False
         idle = ("failed",) if self._request.selection else ("failed", "cancelled")
@@ -199,7 +204,8 @@ class Planner:
     async def _spool_rows(
         self, reader: RowReader, advance: Callable[[int], None], *, is_reference: bool
     ) -> None:
-        adds, is_first = self._request.selection is None and not is_reference, True
+        adds = self._request.selection is None and not is_reference
+        is_first = True
         ranks = itertools.repeat(None) if self._allows("partial_input") else itertools.count()
         async for rows in keyed_chunks(reader, self._table, self._head):
             if is_first and adds:
@@ -222,7 +228,8 @@ class Planner:
                     starts = adds and position is None
                     self._spool.add_row(replace(row, rank=rank), position, starts=starts)
             advance(len(rows))
-        self._has_input, self._has_reference = not is_reference, is_reference
+        self._has_input = not is_reference
+        self._has_reference = is_reference
 
     def note_unreadable(self, error: Exception) -> None:
         """Note that the reference cannot be read, so that any row may have changed."""
@@ -272,7 +279,8 @@ class Planner:
         spool = self._spool
         async for entries in self._table.scan():
             for entry in entries:
-                row, content = spool.row_at(entry.position), (entry.correction or entry).content
+                row = spool.row_at(entry.position)
+                content = (entry.correction or entry).content
                 if row is None and entry.position < self._head.size:
                     spool.add_missing(entry.position, content)
                 elif row is not None and row.content != content:
@@ -355,11 +363,13 @@ class Planner:
         return expired
 
     async def _count_queued_rows(self) -> None:
-        entries, self._queued_rows = self._queued_rows, []
+        entries = self._queued_rows
+        self._queued_rows = []
         self._expired |= await self._expired_among(entries)
         self._counts["expired"] = len(self._expired)
         stale = self._of_other_versions(entries)
-        reads, checks = asyncio.Semaphore(_MAX_READS), self._request.new_checks
+        reads = asyncio.Semaphore(_MAX_READS)
+        checks = self._request.new_checks
 
         async def is_only_checked(entry: Entry) -> bool:
             async with reads:
@@ -446,7 +456,8 @@ class Planner:
         return "stale" if entry.is_stale(self._request.version) else "unchanged"
 
     def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
-        risks, will_run = self._risks, new.has_run and new.status not in FINISHED
+        risks = self._risks
+        will_run = new.has_run and new.status not in FINISHED
         # A row that is gone leaves the table of results, so its version mixes with no other.
         is_superseded = new.redo is not None or (new.is_gone and not will_run)
         risks["superseded"] += is_superseded and old.is_stale(self._request.version)
@@ -463,7 +474,8 @@ class Planner:
 
     def _mixes(self) -> bool:
         """Return True if the plan starts rows, or runs rows again under a version that is new."""
-        request, risks = self._request, self._risks
+        request = self._request
+        risks = self._risks
         if request.selection is None and (risks["added"] or risks["starting"]):
             return True
         is_known = request.is_version_chosen or request.version in self._head.versions
@@ -472,7 +484,9 @@ class Planner:
         )
 
     def _stops(self) -> dict[Risk, str]:
-        head, request, risks = self._head, self._request, self._risks
+        head = self._head
+        request = self._request
+        risks = self._risks
         stops: dict[Risk, str] = {}
         if head.pipeline != request.pipeline and head.stale(request.version):
             stops["mixed_versions"] = (

@@ -116,7 +116,8 @@ class BatchReport:
         yield f"  Extra cost: {cost_text(self.extra_cost)}"
         if self.redrawn:
             yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
-        before, after = self.without_verification, self.with_verification
+        before = self.without_verification
+        after = self.with_verification
         if before is None or after is None:
             yield "  Wrong results: unmeasured (no known answers)"
         else:
@@ -132,7 +133,8 @@ class BatchReport:
 
 
 def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterator[str]:
-    width, columns = max(20, *map(len, rows)), asdict(next(iter(rows.values())))
+    width = max(20, *map(len, rows))
+    columns = asdict(next(iter(rows.values())))
     yield title.ljust(width + 2) + "".join(f"{it.replace('_', ' '):>11}" for it in columns)
     for name, row in rows.items():
         yield f"  {name:<{width}}" + "".join(f"{count:>11,}" for count in astuple(row))
@@ -142,13 +144,18 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
     outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
     repaired, before, after = (Counter[str]() for _ in range(3))
-    cost, extra, blocked, redrawn = NOTHING, NOTHING, 0, 0
+    cost = NOTHING
+    extra = NOTHING
+    blocked = 0
+    redrawn = 0
     steps = defaultdict[str, Counter[str]](Counter)
     async for entry in entries:
         outcomes[entry.outcome] += 1
         if entry.outcome == "corrected":
             repaired[entry.accepted] += 1
-        cost, extra, blocked = cost + entry.cost, extra + entry.extra, blocked + entry.blocked
+        cost = cost + entry.cost
+        extra = extra + entry.extra
+        blocked = blocked + entry.blocked
         redrawn += entry.status == "succeeded" and entry.accepted == REDRAWN
         for name, how in entry.steps.items():
             steps[name].update([_COLUMNS.get(how, "retry")] if how else [])

@@ -71,9 +71,12 @@ class ResultTable:
         *,
         infers_types: bool = False,
     ) -> None:
-        self._explode, self._infers_types = explode, infers_types or bool(explode)
+        self._explode = explode
+        self._infers_types = infers_types or bool(explode)
         self.size = 0
-        self._cipher, self._layout, self._results = cipher, layout, results
+        self._cipher = cipher
+        self._layout = layout
+        self._results = results
         self._inputs = dict.fromkeys(layout.kinds if inputs is None else inputs)
         self._db = sqlite3.connect("", check_same_thread=False)
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
@@ -151,7 +154,8 @@ class ResultTable:
 
     @cached_property
     def _declared_types(self) -> dict[str, Any]:
-        pa, layout = arrow(), self._layout
+        pa = arrow()
+        layout = self._layout
         types = {name: arrow_type(kind) for name, kind in layout.kinds.items() if kind}
         fields = pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ()
         for field in map(without_views, fields):
@@ -164,7 +168,8 @@ class ResultTable:
     @cached_property
     def _input_types(self) -> dict[str, Any]:
         """The declared or else the inferred types. A column without an exact type is text."""
-        pa, inferred = arrow(), dict[str, Any]()
+        pa = arrow()
+        inferred = dict[str, Any]()
         for name, values in self._columns([*self._inputs.keys() - self._declared_types.keys()]):
             with contextlib.suppress(*_MISFITS):
                 kinds = inferred.get(name, pa.null()), pa.array(values).type
@@ -203,7 +208,8 @@ class ResultTable:
         """Return a data frame with the dtypes and the index of the input."""
         import pandas as pd  # noqa: PLC0415
 
-        table, layout = self.to_arrow(), self._layout
+        table = self.to_arrow()
+        layout = self._layout
         frame = data_frame(self.form.trimmed(table))
         for name in self._inputs:
             if not table[name].null_count:

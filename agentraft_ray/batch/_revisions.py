@@ -57,7 +57,9 @@ def placed(entry: Entry, row: InputRow) -> Entry:
 
 def compared(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
-    entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
+    entry = replace(entry, is_gone=False)
+    known = entry.correction
+    redo = entry.redo
     if row.narrowing is not None and row.narrowing.content == entry.content:
         dropped = tuple(name for name in entry.dropped if name not in row.narrowing.restored)
         entry = replace(entry, content=row.content, dropped=dropped + row.narrowing.columns)

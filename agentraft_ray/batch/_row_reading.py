@@ -33,7 +33,8 @@ async def read_rows(
     reads = [
         _large_output(client, table, entry, it) for entry, it in results if it and not it.output
     ]
-    large, rows = iter(await asyncio.gather(*reads)), []
+    large = iter(await asyncio.gather(*reads))
+    rows = []
     for entry, result in results:
         output = output_type.decode(result.output or next(large)) if result else None
         rows.append(_row(table, entry, output, tasks.get(entry.position)))
@@ -41,7 +42,8 @@ async def read_rows(
 
 
 def _row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
-    run_id, result = table.run_id(entry) if entry.has_run else None, entry.result
+    run_id = table.run_id(entry) if entry.has_run else None
+    result = entry.result
     return BatchRow(
         id=entry.id,
         position=entry.position,

@@ -159,7 +159,8 @@ class ResultColumns:
         fields = {name: parse(outputs[name]) for name in _fields(outputs)}
         whole = parse(outputs.get(_OUTPUT, "json"))
         self._output = ColumnType("record", fields) if fields else whole
-        self._version, self._has_bookkeeping = version, bookkeeping
+        self._version = version
+        self._has_bookkeeping = bookkeeping
         # A key is the prefix that the column gets if its name is taken, and that name.
         self._main = (
             {("output_", name): kind for name, kind in self._output.shown.items()}
@@ -178,7 +179,8 @@ class ResultColumns:
 
     def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
         """Name the columns. Inputs keep their names first, and then the status and reason."""
-        taken, names = set(inputs), {}
+        taken = set(inputs)
+        names = {}
         wanted = {name for _, name in self._kinds}
         for key in dict.fromkeys([("row_", "status"), ("row_", "reason"), *self._kinds]):
             prefix, name = key
@@ -212,11 +214,10 @@ class ResultColumns:
             raise OutputNotEncodable(f"Row {name}: {error}") from None
 
     def _values(self, row: BatchRow, steps: Sequence[Any]) -> list[Any]:
-        output, problems = plain(row.output), set[str]()
-        cell, has_fields = (
-            self._output.fitted(output, row.output, problems),
-            self._output.name == "record",
-        )
+        output = plain(row.output)
+        problems = set[str]()
+        cell = self._output.fitted(output, row.output, problems)
+        has_fields = self._output.name == "record"
         cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
         if self._other is not None:
             other = output if MISFIT in problems else None
@@ -270,7 +271,8 @@ class ResultColumns:
         if len(rows) > len(values):
             positions = [at for at, _ in rows]
             source = rows_at(source, positions) if is_arrow else source.take(positions)
-        arrays, schema = form.arrays([record for _, record in rows]), form.schema()
+        arrays = form.arrays([record for _, record in rows])
+        schema = form.schema()
         if is_arrow:
             return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
         frame = source.copy()
@@ -293,7 +295,8 @@ class ResultRows:
     """
 
     def __init__(self, record: ColumnType, inferred: Sequence[str], explode: str | None) -> None:
-        self._record, self._inferred = record, inferred
+        self._record = record
+        self._inferred = inferred
         lists = {".".join(paths[-1]): paths for paths in record.lists()}
         unknown = [".".join(path) for path, kind in record.columns() if kind.name == "null"]
         if explode is not None and explode not in [*lists, *unknown]:

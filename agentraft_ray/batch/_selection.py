@@ -64,7 +64,8 @@ class Selection:
 
     async def matches(self, entry: Entry) -> bool:
         """Return True if a row is selected."""
-        filters, where = self.filters, self.filters.get("where")
+        filters = self.filters
+        where = self.filters.get("where")
         return (
             entry.status in self.statuses
             and (self.positions is None or entry.position in self.positions)
@@ -123,12 +124,14 @@ async def positions_of(
     table: BatchTable, filters: RowFilter, *, requires_ids: bool
 ) -> set[int] | None:
     """Return the positions that a filter names, directly or by id, or None if it names none."""
-    ids, given = filters.get("ids"), filters.get("positions")
+    ids = filters.get("ids")
+    given = filters.get("positions")
     positions = None if given is None else set(map(int, given))
     if isinstance(ids, (str, bytes)):
         raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
     if ids is not None:
-        head, found = await table.head(), set[int]()
+        head = await table.head()
+        found = set[int]()
         by_key = {
             key_of(head.salt, text): row_id
             for row_id in ids

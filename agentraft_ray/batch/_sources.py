@@ -207,7 +207,8 @@ def _arrow_records(batches: Iterable[Any], reads: _Reads) -> Iterator[Any]:
 
 
 def _arrow_record(row: Any) -> Any:
-    cells, reason = {}, ""
+    cells = {}
+    reason = ""
     for name, column in zip(row.schema.names, row.columns, strict=True):
         try:
             cells[name] = column[0].as_py()
@@ -466,7 +467,8 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _exact_float(text: str) -> float:
-    value, exact = float(text), decimal.Decimal(text)
+    value = float(text)
+    exact = decimal.Decimal(text)
     printed = (repr(value), f"{value:.{_FLOAT_DIGITS - 1}g}", f"{value:.{_FLOAT_DIGITS}g}")
     if exact != value and exact not in map(decimal.Decimal, printed):
         raise ValueError("a number does not fit in a float. Write it as a string")

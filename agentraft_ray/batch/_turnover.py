@@ -62,7 +62,8 @@ class _Sample:
         self._rows_per_task = rows_per_task
         self._values = defaultdict[str, set[int]](set)
         self._recurring = defaultdict[str, set[int]](set)
-        rows, times = [], set[str]()
+        rows = []
+        times = set[str]()
         for task in tasks:
             rows.append(cells := self._hashes(task))
             times.update(
@@ -123,7 +124,9 @@ class Turnover:
     def __init__(
         self, logs: RunLogs, table: BatchTable, settings: BatchSettings, known: int
     ) -> None:
-        self._logs, self._table, self._known = logs, table, known
+        self._logs = logs
+        self._table = table
+        self._known = known
         self._has_id_column = settings.id_column is not None
         self._finished = self._changed = self._missing = self._new = 0
         self._examples: list[tuple[Entry, TaskRecord]] = []
@@ -213,7 +216,9 @@ class BlockComparison:
     def __init__(
         self, logs: RunLogs, table: BatchTable, settings: BatchSettings, known: int, job: str
     ) -> None:
-        self._table, self._known, self._job = table, known, job
+        self._table = table
+        self._known = known
+        self._job = job
         self._dropped = DroppedColumns(logs, table, settings)
         self._turnover = Turnover(logs, table, settings, known)
         self._reported: set[str] = set()

@@ -30,7 +30,8 @@ _MAX_EXPONENT = 307
 _MAX_NAME_CHARS = 31
 _FIRST_DAY = dt.date(1900, 3, 1).toordinal()  # Programs disagree about earlier days.
 _MAX_SHOWN_PLACES = 10
-_MIN_WIDTH, _MAX_WIDTH = 8, 60  # characters
+_MIN_WIDTH = 8  # characters
+_MAX_WIDTH = 60
 
 
 class Workbook:
@@ -44,7 +45,8 @@ class Workbook:
     """
 
     def __init__(self, file: IO[bytes], results: ResultTable, labels: Sequence[str]) -> None:
-        self._inputs, form = results.inputs, results.form
+        self._inputs = results.inputs
+        form = results.form
         self._labels = [name for name in labels if name in self._inputs]
         self._folder = tempfile.TemporaryDirectory(prefix="agentraft-")
         options = {"constant_memory": True, "tmpdir": self._folder.name, "use_zip64": True}
@@ -57,7 +59,8 @@ class Workbook:
     def write(self, rows: Iterable[Record]) -> None:
         """Append nested rows. Raises InvalidConfig if they exceed a limit of Excel."""
         for row in rows:
-            number, inputs = self._main.size, [row[name] for name in self._inputs]
+            number = self._main.size
+            inputs = [row[name] for name in self._inputs]
             first = [number, *inputs] if self._has_lists else inputs
             self._main.write(row, first, [*(row[name] for name in self._labels), number])
 
@@ -83,7 +86,9 @@ class _Sheet:
     def __init__(
         self, book: Any, name: str, kind: ColumnType, first: list[str], keys: list[str]
     ) -> None:
-        self._book, self._columns, self.size = book, list(kind.columns()), 0
+        self._book = book
+        self._columns = list(kind.columns())
+        self.size = 0
         title = re.sub(r"[\[\]:*?/\\']", "_", name or "results")[-_MAX_NAME_CHARS:]
         # Excel reserves the name "History".
         self._sheet = book.add_worksheet(_unique(title, ["history", *book.sheetnames]))
@@ -131,7 +136,8 @@ class _Sheet:
         self.size += 1
 
     def _write_cell(self, at: int, value: Any, scale: int) -> None:
-        sheet, row = self._sheet, self.size
+        sheet = self._sheet
+        row = self.size
         match value:
             case bool():
                 sheet.write_boolean(row, at, value)
@@ -178,7 +184,9 @@ class _Sheet:
 
 
 def _unique(name: str, others: Iterable[str]) -> str:
-    taken, found, number = {other.lower() for other in others}, name, 1
+    taken = {other.lower() for other in others}
+    found = name
+    number = 1
     while found.lower() in taken:
         number += 1
         found = f"{name[: _MAX_NAME_CHARS - 6]} {number}"

@@ -50,7 +50,8 @@ class StepHealth:
 
     def settle(self, permit: LocalPermit, outcome: str) -> bool:
         """Record an attempt's outcome if it is final, and return True if the step is broken."""
-        step, mark = self._steps.get(permit.scope), _MARKS.get(outcome)
+        step = self._steps.get(permit.scope)
+        mark = _MARKS.get(outcome)
         if step is None or mark is None or step.generation != permit.generation:
             return False
         turn = step.turns.pop(permit.run_id, 0)

@@ -22,7 +22,9 @@ _PAGE = 500
 _LINEAGE = "lineage:"  # The prefix of a scheduled name that is not a run id.
 _COPIES = "copies:"  # The same for a deadline of an evaluation's batch.
 _EVALUATOR = "evaluator"  # The field of that batch with the lease of its latest evaluation.
-_RECHECK_SHARE, _MIN_RECHECK_S, _MAX_RECHECK_S = 0.05, 1.0, 24 * 3600.0
+_RECHECK_SHARE = 0.05
+_MIN_RECHECK_S = 1.0
+_MAX_RECHECK_S = 24 * 3600.0
 _IN_USE_RECHECK_S = 600.0
 _not_deleted = ThrottledWarning()
 
@@ -181,7 +183,8 @@ async def _needed(
 
 async def _with_row(store: RunStore, run_ids: Iterable[str]) -> set[str]:
     """Return the runs whose batch row exists. A later batch of the same name has other keys."""
-    batches, found = defaultdict[str, dict[str, str]](dict), set[str]()
+    batches = defaultdict[str, dict[str, str]](dict)
+    found = set[str]()
     for run_id in filter(is_batch_run, run_ids):
         name, key, *_ = run_id.split(".")
         batches[name][run_id] = f"k{key}"
@@ -195,7 +198,8 @@ async def _members(store: RunStore, roots: Iterable[str]) -> dict[str, dict[str,
     """Return the runs of each lineage that the store still knows."""
     ids = {}
     for root in roots:
-        ids[root], unread = {root}, {root}
+        ids[root] = {root}
+        unread = {root}
         while unread:  # A fork with new keys has a table of its own.
             _, [forks] = await store.read_table(lineage_table(unread.pop()), [JOURNAL])
             unread |= set((forks or b"").decode().split()) - ids[root]

@@ -13,7 +13,8 @@ import msgspec
 from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, NoCipher, is_encrypted
 from agentraft_ray.errors import KeyMismatch, LogCorrupted
 
-KEY_TABLE, KEY_FIELD = "encryption", "keys"
+KEY_TABLE = "encryption"
+KEY_FIELD = "keys"
 
 
 class KeyRecord(NamedTuple):
@@ -25,7 +26,8 @@ class KeyRecord(NamedTuple):
 
 def accept_cipher(stored: bytes | None, cipher: Cipher) -> KeyRecord:
     """Return the record that a store needs before `cipher` writes, or raise `KeyMismatch`."""
-    own, checks = cipher.blob_name(b"key check"), []
+    own = cipher.blob_name(b"key check")
+    checks = []
     if stored is not None:
         try:
             plain = cipher.decrypt_blob(KEY_TABLE, b"", stored)

@@ -77,7 +77,8 @@ LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
 
 ERASED = "erased"  # The outcome in the tombstone of an erased run.
 _SCAN_RUNS = 64
-_TRIP_RUNS, _TRIP_BYTES = 500, 4 * 1024 * 1024
+_TRIP_RUNS = 500
+_TRIP_BYTES = 4 * 1024 * 1024
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
@@ -374,7 +375,8 @@ class RunStore(ABC):
         if cipher is not self._cipher:
             earlier = self._own_keys.data if self._own_keys else None
             try:
-                self._own_keys, self._cipher = accept_cipher(earlier, cipher), cipher
+                self._own_keys = accept_cipher(earlier, cipher)
+                self._cipher = cipher
             except KeyMismatch as error:
                 raise InvalidConfig(f"This store object is already in use. {error}") from None
         return cipher
@@ -954,4 +956,5 @@ def in_round_trips(runs: Sequence[T], meta_of: Callable[[T], RunMeta]) -> Iterat
         size += meta_of(run).size_bytes
         if size >= _TRIP_BYTES or end - start == _TRIP_RUNS or end == len(runs):
             yield runs[start:end]
-            start, size = end, 0
+            start = end
+            size = 0

@@ -18,7 +18,9 @@ __all__ = [
 BATCH_TABLE_PREFIX = "batch."
 DOCUMENT_TABLE = "documents"
 BATCH_BUDGET_PREFIX = "batch-budget."
-VERSION, JOURNAL = "", "+"  # The reserved fields of a table.
+# The reserved fields of a table.
+VERSION = ""
+JOURNAL = "+"
 
 
 class TableChange(NamedTuple):

@@ -31,7 +31,8 @@ def default_directory() -> Path:
     named = os.environ.get("AGENTRAFT_HOME") if configured is None else str(configured.value)
     if named:
         return _outside_ray_cache(Path(named))
-    default, here = project_directory() / _NAME, Path(_NAME)
+    default = project_directory() / _NAME
+    here = Path(_NAME)
     # A new settings file changes the project's directory, and a new store would repeat effects.
     if any(here.glob("appendonly*")) and here.resolve() != default.resolve():
         raise InvalidConfig(

@@ -99,7 +99,8 @@ class ServerBinary(NamedTuple):
             match = _WRITER.search(file.read(_MAX_WRITER_BYTES))
         if match is None:
             return True  # Let the server report the problem with this snapshot.
-        by_valkey, version = match[1] == b"valkey", (int(match[2]), int(match[3]))
+        by_valkey = match[1] == b"valkey"
+        version = (int(match[2]), int(match[3]))
         if self.is_valkey and not by_valkey:
             return version <= _LAST_COMMON_FORMAT
         return self.is_valkey == by_valkey and self.version[:2] >= version
@@ -125,7 +126,8 @@ def find_server(directory: Path | None = None) -> ServerBinary:
     Raises:
         InvalidConfig: No suitable executable was found.
     """
-    found, wrong = [], []
+    found = []
+    wrong = []
     for path in _candidates():
         try:
             found.append(identify(path))
@@ -318,7 +320,8 @@ def _whole_bytes(file: BufferedReader) -> int | None:
 
     Returns None if the file has any damage other than a premature end.
     """
-    whole, is_open = 0, False
+    whole = 0
+    is_open = False
     try:
         while True:
             command = _next_command(file)
@@ -648,7 +651,8 @@ class EmbeddedServer:
         """
         if os.environ.get(_MEMORY_VARIABLE):
             reply = _send_command(self._socket, "CONFIG GET maxmemory", self._start_s)
-            current, wanted = reply.strip().rpartition("\n")[2], max_memory_bytes()
+            current = reply.strip().rpartition("\n")[2]
+            wanted = max_memory_bytes()
             if current.isdecimal() and 0 < int(current) < (wanted or math.inf):
                 _send_command(self._socket, f"CONFIG SET maxmemory {wanted}", self._start_s)
 
@@ -677,7 +681,8 @@ class EmbeddedServer:
 
     def _stop(self) -> None:
         """Stop the server. The caller must hold ``door.lock`` and be the last user."""
-        pid, was_alive = self.directory / "server.pid", not self._server_is_dead()
+        pid = self.directory / "server.pid"
+        was_alive = not self._server_is_dead()
         if was_alive:
             _send_command(self._socket, "SHUTDOWN NOSAVE", self._start_s)
         if self._wait_until_dead():

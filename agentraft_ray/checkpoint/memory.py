@@ -233,12 +233,10 @@ class LogTable:
                 row.size_bytes += len(data)
         row.records.extend(entry.records)
         row.size_bytes += sum(map(len, entry.records))
-        row.token, row.head, row.last_append, row.status = (
-            entry.token,
-            entry.new_head,
-            entry.append_id,
-            entry.status,
-        )
+        row.token = entry.token
+        row.head = entry.new_head
+        row.last_append = entry.append_id
+        row.status = entry.status
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
             row.command_ids.setdefault(command_id, True)
@@ -260,7 +258,8 @@ class LogTable:
 
     def _finish(self, run_id: str, row: RunRow, outcome: str) -> None:
         self._forget_expired()
-        now, row.outcome = self.clock(), outcome
+        now = self.clock()
+        row.outcome = outcome
         for period_s in () if row.retention.holders else (row.retention.log_s, row.retention.id_s):
             heapq.heappush(self._expiries, (now + period_s, run_id))
         self.tombstones[run_id] = Tombstone(
@@ -274,7 +273,8 @@ class LogTable:
         """Mark a finished run as unfinished again, undoing `_finish`."""
         del self.tombstones[run_id], self.finished_at[run_id]
         self.outcomes[row.outcome] -= 1
-        row.outcome, row.number = "", self._next_number()
+        row.outcome = ""
+        row.number = self._next_number()
         row.inbox.clear()
         self.runs[run_id] = self.runs.pop(run_id)  # Make it the newest unfinished run.
 
@@ -466,7 +466,8 @@ class LogTable:
             owner: The id of the owner.
             cursor: The cursor that the previous call returned, or "" to start at the beginning.
         """
-        queue, after = self.queues.get(owner), int(cursor or 0)
+        queue = self.queues.get(owner)
+        after = int(cursor or 0)
         while queue and queue[0][0] <= after:
             queue.popleft()
         return (str(queue[-1][0]), [run_id for _, run_id in queue]) if queue else (cursor, [])
@@ -619,7 +620,8 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         )
         if admission.created:
             row = self.table.runs[new.run_id]
-            row.label, row.retention = new.label, new.retention or self.retention
+            row.label = new.label
+            row.retention = new.retention or self.retention
             if row.retention.holders:
                 self._schedule_sweep(new.run_id, row.retention.log_s)
         if admission.created and new.claim is not None and self.append_now([new.claim]):

@@ -59,7 +59,8 @@ class Offer:
                 await payload_data(logs, state.run_id, payload, wait.position) if payload else b""
             )
 
-        is_disagreement, poll = wait.cause == "disagreement", state.of(wait.step).poll
+        is_disagreement = wait.cause == "disagreement"
+        poll = state.of(wait.step).poll
         count = state.disputed(wait.step) if is_disagreement else None
         candidates = poll.candidates() if poll and "pick" in wait.decisions else []
         if wait.about == "result":

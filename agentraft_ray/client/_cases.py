@@ -175,7 +175,8 @@ class _Reader:
 
     async def _keep_candidates(self, state: RunState, shown: OutputProposed) -> None:
         """Keep each candidate with its own calls. The calls of the shown output stay current."""
-        step, poll = shown.step, state.poll(shown.step)
+        step = shown.step
+        poll = state.poll(shown.step)
         effects = state.step_effects.get(step, {}).values()
         disputed = self._disputed[step] = {}
         for one in sorted(
@@ -267,7 +268,8 @@ class _Reader:
         return self._labels[key][1] if key in self._labels else ""
 
     async def _keep(self, state: RunState, step: int, attempt: int, payload: Payload) -> Any:
-        logs, plan = self._logs, state.plan
+        logs = self._logs
+        plan = state.plan
         if (data := payload.data or await logs.blob(state.run_id, payload.digest)) is None:
             return None
         output = with_attributes(decode_output(data))

@@ -119,7 +119,8 @@ class ChangeFeed:
 
     async def close(self) -> None:
         """Stop polling."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -127,7 +128,10 @@ class ChangeFeed:
     async def _run(self) -> None:
         self._known.clear()
         self._ended_until = None
-        scan_at, sent_at, is_lost, is_first = 0.0, time.monotonic(), False, True
+        scan_at = 0.0
+        sent_at = time.monotonic()
+        is_lost = False
+        is_first = True
         while self._subscribers:
             started = time.monotonic()
             try:
@@ -142,7 +146,9 @@ class ChangeFeed:
             except StoreError as error:
                 if not is_lost:
                     _log.warning("Could not read the store's changes; retrying: %s", error)
-                is_lost, changed, records = True, {}, 0
+                is_lost = True
+                changed = {}
+                records = 0
             else:
                 now = time.monotonic()
                 if started >= scan_at:
@@ -150,13 +156,16 @@ class ChangeFeed:
                         self._scan_s, min(_MAX_SCAN_INTERVAL_S, (now - started) / _SCAN_SHARE)
                     )
                 self._publish(changed, records, now - sent_at, is_first)
-                sent_at, is_first = now, False
+                sent_at = now
+                is_first = False
             await asyncio.sleep(max(0.0, started + self._update_s - time.monotonic()))
 
     async def _scan(self, is_first: bool) -> tuple[dict[str, Change], int]:
         """Scan all unfinished runs, and those that have finished since the last scan."""
         self._moved.clear()
-        known, seen, before = self._known, {}, None
+        known = self._known
+        seen = {}
+        before = None
         changed: dict[str, Change] = {}
         records = 0
         while entries := await self._logs.store.list_runs("unfinished", _CHUNK, before):
@@ -184,7 +193,8 @@ class ChangeFeed:
 
     async def _read_moved(self) -> tuple[dict[str, Change], int]:
         """Read the runs that were marked as changed."""
-        run_ids, self._moved = list(self._moved), set()
+        run_ids = list(self._moved)
+        self._moved = set()
         changed: dict[str, Change] = {}
         records = 0
         before = {run_id: self._known[run_id] for run_id in run_ids if run_id in self._known}

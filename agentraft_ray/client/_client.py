@@ -134,7 +134,8 @@ class Client(DecisionVerbs):
             from agentraft_ray._settings import settings_of, store_arguments, store_of  # noqa: PLC0415 - slow import
 
             settings = settings_of(**store_arguments(store))
-            store, lease_ttl_s = store_of(settings, cipher), lease_ttl_s or settings.lease_ttl_s
+            store = store_of(settings, cipher)
+            lease_ttl_s = lease_ttl_s or settings.lease_ttl_s
         self.store: RunStore = store
         self.logs = RunLogs(store, cipher)
         self.lease_ttl_s = lease_ttl_s or Limits.lease_ttl_s
@@ -185,7 +186,8 @@ class Client(DecisionVerbs):
             compiled: The run's pipeline, whose steps declare the types of the outputs. Without it,
                 outputs are plain data.
         """
-        started, commits = time.perf_counter(), Commits()
+        started = time.perf_counter()
+        commits = Commits()
         state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
         return await result_of(state, self.outputs_of(state, compiled), commits, started)
 
@@ -801,7 +803,8 @@ class Client(DecisionVerbs):
 
     async def _is_fork_at(self, run_id: str, origin: str, step: str) -> bool:
         """Return True if a run is a fork of `origin` at `step` whose log has been fully copied."""
-        meta, first = await require_run(self.logs, run_id), await self.logs.first_record(run_id)
+        meta = await require_run(self.logs, run_id)
+        first = await self.logs.first_record(run_id)
         is_whole = first.forked_from is not None and not is_partial(first.forked_from, meta)
         return (
             is_whole

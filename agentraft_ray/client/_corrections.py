@@ -57,7 +57,8 @@ def checked_edit(
     state: RunState, step: int, edit: CommandReceived, compiled: CompiledPipeline
 ) -> bytes:
     """Return the encoded value of an edit in the type of its step, or raise InvalidConfig."""
-    name, plan = state.plan.name(step), compiled.plan
+    name = state.plan.name(step)
+    plan = compiled.plan
     if (index := plan.index_of(name)) is None or plan.spec.name != state.plan.spec.name:
         problem = f"the pipeline must be {state.plan.spec.name!r} and have the step {name!r}."
     else:

@@ -105,7 +105,9 @@ class RunDecisions:
         self, logs: RunLogs, fold: RunFold, pending: Sequence[CommandReceived], *, replaced: bool
     ) -> None:
         self.state = fold.state
-        self._logs, self._fold, self._is_replaced = logs, fold, replaced
+        self._logs = logs
+        self._fold = fold
+        self._is_replaced = replaced
         # A retry discards the commands of a finished run.
         self._pending = pending if fold.state.finished is None else ()
 
@@ -192,7 +194,8 @@ class RunDecisions:
 
     def to_correct(self) -> OpenWait:
         """Return the result, or the output at which the run has failed, or raise AgentRaftError."""
-        state, run_id = self.state, self.state.run_id
+        state = self.state
+        run_id = self.state.run_id
         if state.task.parent:
             problem = f"its parent has used the result. Correct run {state.task.parent}."
         elif wait := correctable(state) or next(
@@ -214,7 +217,8 @@ class RunDecisions:
 
     def ended(self, wait_id: str, *held: CommandReceived) -> WaitEnded:
         """Return the error for a decision that comes too late."""
-        run_id, earlier = self.state.run_id, [*self.about(wait_id), *held]
+        run_id = self.state.run_id
+        earlier = [*self.about(wait_id), *held]
         how = "".join(
             f" ({DECISION_OF.get(first.kind, first.kind)} by {first.by or 'a reviewer'})"
             for first in earlier[:1]
@@ -228,7 +232,8 @@ class RunDecisions:
 
     async def command(self, decision: Decision, command_id: str = "") -> CommandReceived:
         """Return the command for a decision. See `Client.decide` for the errors."""
-        wait, run_id = self.wait(decision.wait_id), self.state.run_id
+        wait = self.wait(decision.wait_id)
+        run_id = self.state.run_id
         if problem := _misfit(decision, wait):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
         command = CommandReceived(
@@ -282,7 +287,8 @@ def _has_value(decision: Decision) -> bool:
 
 def _misfit(decision: Decision, wait: OpenWait) -> str:
     """Return the reason why the kind or the arguments of a decision do not fit a wait, or ""."""
-    kind, value = decision.kind, decision.value
+    kind = decision.kind
+    value = decision.value
     if decision.blame and kind != "reject":
         return f"a decision with blame must be reject, got {kind!r:.100}."
     if decision.blame and not decision.note.strip():
@@ -329,7 +335,8 @@ async def send_decision(
         return 0
 
     # Check the decision against its wait, and its value against the type if that is known here.
-    command, wait = await run.command(decision, command_id), run.wait(decision.wait_id)
+    command = await run.command(decision, command_id)
+    wait = run.wait(decision.wait_id)
     is_bulk_approval = command.kind == "approve" and command.is_bulk
     if is_bulk_approval and (found := await inherited_objections(logs, state, folds)):
         message = f"run {state.run_id}: {' '.join(found)} Review it singly."
@@ -355,7 +362,8 @@ async def deliver(
 ) -> int:
     """Store a checked command, and return the number of reviewers who must still agree."""
     # A correction or a label ends no wait, so an ended run stays ended.
-    state, run_id = run.state, run.state.run_id
+    state = run.state
+    run_id = run.state.run_id
     if command.kind == "amend":
         if state.finished is not None:
             await amend(logs, state, command)
@@ -369,7 +377,8 @@ async def deliver(
 
     # Reopen a failed run, and collect the other reviewers' support.
     wait = run.wait(command.wait)
-    entries, is_completion = {wait.entry(state)}, wait.about == "failure"
+    entries = {wait.entry(state)}
+    is_completion = wait.about == "failure"
     if state.finished is not None:
         await reopen(logs, run_id, by=command.by, anew=is_completion, is_completion=is_completion)
     if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
@@ -417,7 +426,8 @@ async def send_held(logs: RunLogs, within: str = "", *, waits: bool = True) -> l
     With `waits`, this sleeps until each undo period ends. Otherwise such decisions stay held.
     Returns the ids of the decided runs.
     """
-    store, sent = HeldDecisions(logs), list[str]()
+    store = HeldDecisions(logs)
+    sent = list[str]()
     for held in (await store.read()).values():
         left_s = held.due_at - time.time()
         if (not within or f"{held.run_id}.".startswith(f"{within}.")) and (waits or left_s <= 0):

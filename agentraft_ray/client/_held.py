@@ -47,7 +47,8 @@ class HeldDecisions:
 
     async def finalize(self, held: Held) -> Held | None:
         """Return a decision that can no longer be undone, or None if it is gone."""
-        final, wait_id = replace(held, is_final=True), held.command.wait
+        final = replace(held, is_final=True)
+        wait_id = held.command.wait
         await self._swap(held, {wait_id: final})
         return final if (await self.read()).get(wait_id) == final else None
 

@@ -156,10 +156,8 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     try:
         head, *rest = [json.loads(line) for line in text.splitlines()]
         is_supported = head["format"] == FORMAT
-        run_id, expected = (
-            str(head["run_id"]),
-            (int(head["records"]), str(head["head"]), str(head["outcome"])),
-        )
+        run_id = str(head["run_id"])
+        expected = (int(head["records"]), str(head["head"]), str(head["outcome"]))
         stored = [
             base64.b64decode(line["record"], validate=True) for line in rest if "record" in line
         ]
@@ -225,7 +223,8 @@ class _Findings:
 async def _audit_records(
     run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, blob: Blob
 ) -> AuditReport:
-    state, found = RunState(run_id), _Findings()
+    state = RunState(run_id)
+    found = _Findings()
     admitted: RunAdmitted | None = None
     async for data in stored:
         index = state.index
@@ -310,14 +309,16 @@ def _compare_with_metadata(
 
 async def _records(logs: RunLogs, run_id: str) -> AsyncIterator[bytes]:
     """Yield the stored records of a run, reading them in batches to bound memory use."""
-    start, count = 0, FIRST_READ_RECORDS
+    start = 0
+    count = FIRST_READ_RECORDS
     while True:
         batch = await logs.store.read(run_id, start, count)
         for stored in batch:
             yield stored
         if len(batch) < count:
             return
-        start, count = start + len(batch), next_read_size(batch)
+        start = start + len(batch)
+        count = next_read_size(batch)
         await asyncio.sleep(0)  # An in-memory store never yields to the event loop.
 
 

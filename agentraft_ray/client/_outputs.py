@@ -77,7 +77,8 @@ def display_text(data: bytes, start: int = 0, count: int | None = None) -> Displ
 
 def _between(pieces: Iterable[str], start: int, end: int | None) -> str:
     """Join the characters of `pieces` from `start` to `end`, without consuming later pieces."""
-    found, at = [], 0
+    found = []
+    at = 0
     for piece in pieces:
         if at + len(piece) > start:
             found.append(piece[max(0, start - at) : None if end is None else end - at])
@@ -147,7 +148,8 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
 
 def _items(opening: str, items: Iterable[Any], closing: str, line: str) -> Iterator[str]:
     yield opening
-    inner, comma = line + "  ", ""
+    inner = line + "  "
+    comma = ""
     items = list(items)
     is_short = len(items) == 1 and not isinstance(items[0], (list, dict, Kept))
     for item in items:
@@ -159,7 +161,8 @@ def _items(opening: str, items: Iterable[Any], closing: str, line: str) -> Itera
 
 def _pairs(opening: str, flat: Iterable[Any], closing: str, line: str) -> Iterator[str]:
     yield opening
-    inner, comma = line + "  ", ""
+    inner = line + "  "
+    comma = ""
     pairs = iter(flat)
     for key, item in zip(pairs, pairs, strict=True):
         yield comma + inner
@@ -176,7 +179,8 @@ def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> It
     `rest` holds a library's extra state, such as unset fields and private attributes.
     """
     yield f"{name}("
-    inner, comma = line + "  ", ""
+    inner = line + "  "
+    comma = ""
     is_usual = not rest or rest == [[], sorted(fields), False, None]
     for field, item in [*fields.items(), *([] if is_usual else [("_besides", rest)])]:
         yield (

@@ -117,7 +117,8 @@ class ReviewInbox:
             raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
         if wanted.order not in get_args(ReviewOrder):
             raise InvalidConfig(f"order must be 'oldest' or 'score', got {wanted.order!r:.100}.")
-        store, cipher = self._logs.store, self._logs.cipher
+        store = self._logs.store
+        cipher = self._logs.cipher
         await store.check_key(records=False)  # With another key, every list would look empty.
         lists = {
             name: cause
@@ -130,14 +131,16 @@ class ReviewInbox:
         else:
             start = (after or "").partition("~")[0]
             pages = await asyncio.gather(*(store.list_waits(it, start, limit + 1) for it in lists))
-        counts, names = dict.fromkeys(lists.values(), 0), dict[str, list[str]]()
+        counts = dict.fromkeys(lists.values(), 0)
+        names = dict[str, list[str]]()
         for name, (stored, total) in zip(lists, pages, strict=True):
             counts[lists[name]] += total
             for text in stored:
                 names.setdefault(text.removeprefix(name), []).append(name)
         ordered = await self._by_score(names, after) if wanted.order == "score" else sorted(names)
         cursors = [cursor.partition("~")[0] for cursor in ordered[:limit]]
-        entries, ended = list[ReviewEntry](), list[str]()
+        entries = list[ReviewEntry]()
+        ended = list[str]()
         for cursor, found in zip(
             cursors, await asyncio.gather(*map(self._at, cursors)), strict=True
         ):

@@ -319,7 +319,9 @@ def _differences(text: str, others: Sequence[str]) -> tuple[tuple[int, int], ...
     >>> _differences("Pay 12 EUR now", ["Pay 21 EUR now", "Pay 12 USD now"])
     ((4, 11),)
     """
-    words, changed, cut = _WORD.findall(text), set[int](), _MAX_COMPARED_WORDS
+    words = _WORD.findall(text)
+    changed = set[int]()
+    cut = _MAX_COMPARED_WORDS
     for other in map(_WORD.findall, others):
         for tag, start, end, _, _ in SequenceMatcher(None, words[:cut], other[:cut]).get_opcodes():
             changed.update(() if tag == "equal" else range(start, end))

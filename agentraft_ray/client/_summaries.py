@@ -261,15 +261,19 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
         raise InvalidConfig(f"limit must be 1 to {MAX_PAGE_RUNS}, got {limit}.")
     is_finished, before = _parse_cursor(after)
     found: list[tuple[str, RunMeta]] = []
-    scanned, count = 0, limit
+    scanned = 0
+    count = limit
     while len(found) < limit and scanned < _MAX_SCANNED_RUNS:
         listed = await _listed(logs, wanted.parts(finished=is_finished), count, before)
         if not listed:
             if is_finished:
                 return RunPage(tuple(await summaries_of(logs, found)))
-            is_finished, before = True, None
+            is_finished = True
+            before = None
             continue
-        before, scanned, count = listed[-1][0], scanned + len(listed), min(_MAX_CHUNK, 4 * count)
+        before = listed[-1][0]
+        scanned = scanned + len(listed)
+        count = min(_MAX_CHUNK, 4 * count)
         entries = {entry.run_id: entry for entry in await _matching(logs, wanted, listed)}
         for run_id, meta in await live_metas(logs.store, list(entries)):
             if _has_status(wanted, meta, is_finished=is_finished):

@@ -163,7 +163,8 @@ class _StepLog(Attempts):
                 )
             case AttemptRejected(certificate=certificate) if certificate.step == self.step:
                 outcome = self.outcome(certificate.attempt)
-                outcome.status, outcome.verdict = "rejected", verdict_view(verdict_in(record))
+                outcome.status = "rejected"
+                outcome.verdict = verdict_view(verdict_in(record))
                 outcome.rejected = (state.index, certificate.output)
             case AttemptFailed() if record.step == self.step:
                 self.outcomes[record.attempt] = _Outcome(
@@ -226,13 +227,12 @@ async def transcript(
         )
     log = _StepLog(step)
     state, attempt = await read_attempts(logs, run_id, log, attempt)
-    status, outcome, positions = (
-        log.status(state, attempt),
-        log.outcome(attempt),
-        log.positions(attempt),
-    )
+    status = log.status(state, attempt)
+    outcome = log.outcome(attempt)
+    positions = log.positions(attempt)
     records = [log.calls[position] for position in positions]
-    spans, order = _spans(records), trace_order(records)
+    spans = _spans(records)
+    order = trace_order(records)
     page = order[start : None if count is None else start + count]
     wanted = sorted(positions[entry.record] for entry in page)
     loaded = dict(
@@ -340,7 +340,8 @@ def _shortened(value: Any, max_chars: int) -> Any:
 
     Long strings and lists are truncated first, so that a prompt keeps its structure.
     """
-    shown, limit = value, max_chars
+    shown = value
+    limit = max_chars
     while len(text := msgspec.json.encode(shown).decode()) > max_chars:
         limit //= 2
         if limit < _MIN_STRING_CHARS:

@@ -175,7 +175,8 @@ class _Caller:
     async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
         """Submit the run, and return whether it was created. The caller must then call `result`."""
         host = self._host
-        submission.follower, submission.listening = self, self._events is not None
+        submission.follower = self
+        submission.listening = self._events is not None
         await host.manager.owner.enter()
         host.callers += 1
         try:
@@ -219,7 +220,8 @@ class _Caller:
             await self._woken
 
     async def _leave(self) -> None:
-        host, outcome = self._host, self._outcome
+        host = self._host
+        outcome = self._outcome
         manager = host.manager
         if outcome is None:
             manager.unfollow(self._run_id, self)
@@ -243,7 +245,8 @@ class _Caller:
                     host.has_no_callers.set()
 
     async def _result(self) -> RunResult:
-        outcome, run = self._outcome, self._run
+        outcome = self._outcome
+        run = self._run
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, RunReport):
@@ -258,13 +261,16 @@ class _Caller:
         else:
             assert outcome is not None
             assert run is not None
-            result, state, outputs = outcome, run.state, run.outputs
+            result = outcome
+            state = run.state
+            outputs = run.outputs
         if state.may_have_actions:
             await complete(result, state, outputs.calls)
         return result
 
     def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
-        self._outcome, self._run = outcome, run or self._run
+        self._outcome = outcome
+        self._run = run or self._run
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
@@ -475,10 +481,8 @@ class LocalConnection:
     ) -> tuple[bool, _BackgroundCaller]:
         """Submit a run, and return whether it was created and the caller that follows it."""
         host = await self._open()
-        submission, created = (
-            self._submission(host, run_id, task, budget, in_background=True),
-            False,
-        )
+        submission = self._submission(host, run_id, task, budget, in_background=True)
+        created = False
         caller = host.background.get(run_id)
         if caller is None or (caller.work is not None and caller.work.done()):
             caller = _BackgroundCaller(host, self._client, run_id, hook)
@@ -573,7 +577,8 @@ class LocalConnection:
         """Suspend the runs of the running event loop, and close the store if it is unused."""
         state = self._state()
         async with state.lock:
-            host, state.host = state.host, None
+            host = state.host
+            state.host = None
             if host is not None:
                 await host.close()
                 # If other loops still use the store, each releases it when it ends.

@@ -356,7 +356,8 @@ def pipeline_factory(
         InvalidConfig: A step requests resources or a process of its own.
     """
     _check_placement(compiled.pipeline)
-    store, cipher = client.store, client.logs.cipher
+    store = client.store
+    cipher = client.logs.cipher
     breakers = LocalBreakers(compiled.policy, compiled.plain)
 
     def child(pipeline: Pipeline) -> Coordinator:

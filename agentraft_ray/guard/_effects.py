@@ -32,7 +32,8 @@ def gated(function: Callable[..., Any], declaration: object, name: str) -> Calla
 def _perform(
     declaration: object, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> Any:
-    ctx, submitter = running_step.get(), blocked_submitter()
+    ctx = running_step.get()
+    submitter = blocked_submitter()
     if submitter is None and isinstance(ctx, StepContext) and ctx.host is not None:
         return ctx.host.journal.perform(declaration, args, kwargs)
     reason = (

@@ -36,7 +36,8 @@ def check_imported_together(effect: str, module: str) -> None:
 def _running_modules() -> Iterator[str]:
     """Yield the modules that are running their top level, innermost first. A main block is ""."""
     for frame, line in traceback.walk_stack(sys._getframe()):
-        code, name = frame.f_code, frame.f_globals.get("__name__", "")
+        code = frame.f_code
+        name = frame.f_globals.get("__name__", "")
         if code.co_name == "<module>" and name in sys.modules:
             source = "".join(linecache.getlines(code.co_filename)) if name == "__main__" else ""
             yield "" if any(line in block for block in _main_blocks(source)) else name

@@ -100,7 +100,8 @@ class _Precondition:
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
-        reads, arguments = ReadLog(self._is_async), snapshot(trace.call.arguments)
+        reads = ReadLog(self._is_async)
+        arguments = snapshot(trace.call.arguments)
         keywords = self._signature.select(arguments)
         if self.takes_trace:
             own = replace(trace, call=replace(trace.call, arguments=arguments), _reads=reads)
@@ -189,10 +190,10 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
     if result.passed:
         return RuleVerdict(rule, "pass", cost=result.cost)
     hint = " ".join(filter(None, dict.fromkeys((finding_for_model(result), result.hint))))
-    verdict, failure = (
-        RuleVerdict(rule, "block", hint or f"The rule {rule} does not allow it.", cost=result.cost),
-        result.failure,
+    verdict = RuleVerdict(
+        rule, "block", hint or f"The rule {rule} does not allow it.", cost=result.cost
     )
+    failure = result.failure
     if result.kind is VerdictKind.REJECT:
         return replace(verdict, blame=result.blame)
     if failure is not None and (failure.is_outage or failure.kind in _NEEDS_OPERATOR):
@@ -425,7 +426,8 @@ class Guard:
             InvalidConfig: `tool` is not an effect of this guard, the rule has a parameter that the
                 tool lacks, or another process could import the effect without the rule.
         """
-        info, declared = self._tools.get(describe_tool(tool).name), effect_of(tool)
+        info = self._tools.get(describe_tool(tool).name)
+        declared = effect_of(tool)
         if info is None or not (isinstance(tool, str) or (declared and declared.guard is self)):
             raise InvalidConfig(
                 f"tool must be one of the guard's effects {sorted(self._tools)}, got "
@@ -468,7 +470,8 @@ class Guard:
 
     def checked_defaults(self, name: str) -> dict[str, Any]:
         """Return the default values of the parameters that an effect's rules name."""
-        defaults, rules = self._tools[name].defaults, self._preconditions.get(name, ())
+        defaults = self._tools[name].defaults
+        rules = self._preconditions.get(name, ())
         return {key: defaults[key] for rule in rules for key in rule.parameters if key in defaults}
 
     def lease_keys(self, name: str, arguments: Mapping[str, Any]) -> tuple[tuple[bytes, ...], bool]:

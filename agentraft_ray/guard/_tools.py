@@ -72,7 +72,8 @@ def traced_name(tool: object) -> str | None:
 
 def functions_of(tool: object) -> list[Callable[..., Any]]:
     """Return the Python functions of a tool. A LangChain tool can have a sync and an async one."""
-    first, second = function_of(tool), getattr(tool, "func", None)
+    first = function_of(tool)
+    second = getattr(tool, "func", None)
     return [function for function in (first, second) if callable(function)]
 
 

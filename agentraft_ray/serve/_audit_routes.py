@@ -115,7 +115,8 @@ async def label_audited_output(
     """
     audit = await _audit(name, services, principal)
     value = body.value if "value" in body.model_fields_set else ...
-    client, labelling = services.client, audit
+    client = services.client
+    labelling = audit
     async with AsyncExitStack() as stack:
         if body.label is None:
             check_may_correct(services.approvers, principal)

@@ -225,7 +225,8 @@ async def authorized(
     Raises Refusal and the errors of `Client.decide`.
     """
     run = await RunDecisions.read(client.logs, decision.run_id)
-    state, needed = run.state, 1
+    state = run.state
+    needed = 1
     check_pipeline_access(principal, state.plan.spec.name)
     decision = replace(decision, by=principal.name)
     command = None if run.has(command_id) else await run.command(decision)
@@ -233,7 +234,8 @@ async def authorized(
         blamed = await client.logs.first_record(command.send_back.rejection.run)
         check_pipeline_access(principal, blamed.plan.name)
     elif command is not None and command.kind != "deny":
-        wait, output = run.wait(decision.wait_id), None
+        wait = run.wait(decision.wait_id)
+        output = None
         if wait.about == "result":
             check_may_correct(approvers, principal)
         elif await run.overruled_by(command):

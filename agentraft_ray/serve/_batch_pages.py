@@ -121,7 +121,8 @@ class BatchPages(AsyncBatch):
 
     async def first_waits(self, request_id: str, wait_ids: set[str]) -> set[str]:
         """Store the ids of the waits that a request decides, or return those of its first try."""
-        table, field = BatchTable(self._client.logs, self.name), f"decided.{request_id}"
+        table = BatchTable(self._client.logs, self.name)
+        field = f"decided.{request_id}"
 
         async def store(transaction: Transaction) -> set[str]:
             if (stored := (await table.read([field]))[1].get(field)) is not None:
@@ -133,7 +134,8 @@ class BatchPages(AsyncBatch):
 
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""
-        counts, examples = Counter[tuple[RowStatus, str]](), dict[tuple[RowStatus, str], str]()
+        counts = Counter[tuple[RowStatus, str]]()
+        examples = dict[tuple[RowStatus, str], str]()
         async for entries in BatchTable(self._client.logs, self.name).scan(
             ("waiting", "failed", "cancelled")
         ):
@@ -152,7 +154,8 @@ class BatchPages(AsyncBatch):
         self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int
     ) -> list[tuple[Entry, str | None]]:
         """Return up to `limit` selected rows from position `start`, each with its run id."""
-        table, found = BatchTable(self._client.logs, self.name), list[Entry]()
+        table = BatchTable(self._client.logs, self.name)
+        found = list[Entry]()
         async with contextlib.aclosing(
             self._select(table, filters, among, start=start, refreshes=False)
         ) as chunks:
@@ -273,7 +276,8 @@ class BatchPages(AsyncBatch):
                 wait for wait in await waits(None) if wait.about == "output"
             ]
             for wait in shown[:1]:
-                row.digest, state = wait.id, await logs.fold(wait.run_id)
+                row.digest = wait.id
+                state = await logs.fold(wait.run_id)
                 if wait.about == "output" and (found := find_wait(state, wait.id)):
                     _add_offer(row, await Offer.read(logs, state, found))
 

@@ -75,7 +75,8 @@ async def correct_result(
     No verifier checks a replaced result, so that needs the scope `overrule`. An entered output is
     verified, and needs this scope only to override a refusal.
     """
-    client, value = services.client, posted.value if "value" in posted.model_fields_set else ...
+    client = services.client
+    value = posted.value if "value" in posted.model_fields_set else ...
     if (value is not ...) == bool(posted.answers):
         raise Refusal(422, "invalid", "A correction must have either a value or changed fields.")
     wait = (await RunDecisions.read(client.logs, run_id)).to_correct()

@@ -80,7 +80,8 @@ class FormSources:
     async def read(cls, logs: RunLogs, run_id: str) -> FormSources:
         """Read the values from the run's log."""
         state = await logs.fold(run_id)
-        plan, steps = state.plan, state.ready or [state.plan.size - 1]
+        plan = state.plan
+        steps = state.ready or [state.plan.size - 1]
         parents = sorted({parent for step in steps for parent in plan.parents(step)})
         outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
         context = list(decode_output((await located_task(logs, state)).inputs).items())

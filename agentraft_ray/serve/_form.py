@@ -109,7 +109,8 @@ class _Fields:
         return replace(self._agreed(value, path, shape, None), choices=choices, is_disputed=True)
 
     def _agreed(self, value: Any, path: tuple[Any, ...], shape: Shape, raw: Any) -> FormField:
-        name, label = path_text(path), _printable(path[-1]) if path else ""
+        name = path_text(path)
+        label = _printable(path[-1]) if path else ""
         if isinstance(value, dict):
             is_instance = isinstance(raw, Kept) and raw.kind == "instance"
             title, raw = raw.content[:2] if is_instance else ("", raw)
@@ -122,7 +123,8 @@ class _Fields:
             )
             return FormField(name, label, "record", title, parts)
         if kind_of(value) == "list":
-            items, raws = items_of(value), dict(enumerate(items_of(raw)))
+            items = items_of(value)
+            raws = dict(enumerate(items_of(raw)))
             shape = shape.part().of_all(items)
             parts = tuple(
                 self.of(item, (*path, at), shape, raws.get(at)) for at, item in enumerate(items)

@@ -117,7 +117,8 @@ class RequestGuard:
 
     def _check_host_and_origin(self, method: str, headers: dict[str, str]) -> None:
         """Reject requests for unknown host names, and cross-origin requests that change state."""
-        host, origin = headers.get("host", ""), headers.get("origin")
+        host = headers.get("host", "")
+        origin = headers.get("origin")
         if _host_of(host) not in self._hosts:
             raise Refusal(
                 403,

@@ -56,7 +56,8 @@ def find_line(file: File, values: Sequence[str], row: Sequence[str], label: str)
             it is a header far from the row, and is ignored.
     """
     lines = _lines_of(file)
-    own, cells = _matches(lines, values), [_matches(lines, [cell]) for cell in set(row)]
+    own = _matches(lines, values)
+    cells = [_matches(lines, [cell]) for cell in set(row)]
     scores = defaultdict[int, float](float)
     for matches in (own, *(cells or [_matches(lines, [label]) & own])):
         for at in {at + step for at in matches for step in (-1, 0, 1)}:

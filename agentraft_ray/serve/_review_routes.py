@@ -170,7 +170,8 @@ async def claim_wait(
     """Take, renew or release the claim on an item."""
     run = await RunDecisions.read(services.client.logs, run_id)
     check_pipeline_access(principal, run.state.plan.spec.name)
-    reviewer, wait = f"{principal.name} {posted.session}", wait_view(run.state, run.wait(wait_id))
+    reviewer = f"{principal.name} {posted.session}"
+    wait = wait_view(run.state, run.wait(wait_id))
     return ClaimState(await services.client.reviews.claim(reviewer, wait, release=posted.release))
 
 

@@ -148,7 +148,8 @@ async def deliver(
     services: Services, principal: Principal, decision: Decision, command_id: str
 ) -> Done:
     """Store a client's decision, and continue its run if this server has the pipeline."""
-    client, run_id = services.client, decision.run_id
+    client = services.client
+    run_id = decision.run_id
     missing = await decide(client, services.approvers, principal, decision, command_id)
     is_held = decision.wait_id in await HeldDecisions(client.logs).read()
     if not is_held:
@@ -230,7 +231,8 @@ async def frames(
             if not next_item.done():
                 yield b": still here\n\n"
                 continue
-            item, next_item = next_item.result(), None
+            item = next_item.result()
+            next_item = None
             if item is _END:
                 yield frame("end", {})
                 return

@@ -101,7 +101,8 @@ class Services:
     async def next_step(self, run_id: str) -> str:
         """Describe how to apply a run's decisions, or return "" if this server applies them."""
         root = [run_id, *await self.client.ancestors(run_id)][-1]
-        logs, compiled = self.client.logs, await self.pipeline_of(root)
+        logs = self.client.logs
+        compiled = await self.pipeline_of(root)
         held = [
             one.command for one in (await HeldDecisions(logs).read()).values() if one.run_id == root
         ]

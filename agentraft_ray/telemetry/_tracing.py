@@ -338,7 +338,8 @@ class RunTrace:
         if record.kind == "call":
             attributes[names.CALL_NAME] = record.name
         ended_ns = time.time_ns()
-        parent, started_ns = self._attempts.get(record.step), ended_ns - int(record.seconds * 1e9)
+        parent = self._attempts.get(record.step)
+        started_ns = ended_ns - int(record.seconds * 1e9)
         span = self._start(names.CALL, record.step, parent, attributes, started_ns=started_ns)
         if record.error is not None:
             fail(self._api, span, str(record.error.fields.get("kind", record.error.kind)))
@@ -392,7 +393,8 @@ class RunTrace:
             self._drop_step(step, result)
         run_span = self._current_span()
         run_span.end()
-        self._last, self._run_span = run_span.get_span_context(), None
+        self._last = run_span.get_span_context()
+        self._run_span = None
 
 
 def links_to(api: Any, context: SpanContext | None, why: str) -> list[Link]:
@@ -490,7 +492,9 @@ class Tracing:
         `flaw` returns the error type of a result, or "" for success. If the parent was not sampled,
         only its context is propagated.
         """
-        context, kind, quiet = context_of(parent), self._api.SpanKind.CONSUMER, _QUIET
+        context = context_of(parent)
+        kind = self._api.SpanKind.CONSUMER
+        quiet = _QUIET
         current = self._api.get_current_span(context)
         if not current.get_span_context().trace_flags.sampled:
             with self._api.use_span(current, **quiet):

@@ -505,7 +505,8 @@ class PipelineCounter:
             state: The state of the run after the record.
             record: The record.
         """
-        meter, pipeline = self._meter, self._pipeline
+        meter = self._meter
+        pipeline = self._pipeline
         match record:
             case StepCommitted():
                 meter.add(STEPS_COMMITTED, 1, *self._labels[record.certificate.step % self._width])

@@ -118,7 +118,8 @@ class WireFormat(NamedTuple):
             data = reply.body
         elif reply.status != 200:
             more, body = self.failure(reply)
-            headers, data = headers | more, json.dumps(body).encode()
+            headers = headers | more
+            data = json.dumps(body).encode()
         else:
             body = merged(self.success(reply, request), reply.fields)
             if request.is_streamed and self.stream:
@@ -247,7 +248,8 @@ def _parse_responses(
 
 def _responses_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
     text, calls = _content(reply, request)
-    items, position = list(reply.blocks), len(request.body.get("input", ()))
+    items = list(reply.blocks)
+    position = len(request.body.get("input", ()))
     if text or not calls:
         part: dict[str, Any] = {"type": "output_text", "text": text, "annotations": []}
         if reply.refusal:

@@ -99,14 +99,16 @@ def _anthropic_events(body: Json) -> Iterator[Json]:
     begun = {**body, **dict.fromkeys(stop), "content": [], "usage": {**first, "output_tokens": 1}}
     yield {"type": "message_start", "message": begun}
     for index, block in enumerate(body["content"]):
-        start, deltas = block, []
+        start = block
+        deltas = []
         if block["type"] == "text":
             start = {**block, "text": "", "citations": None}
             deltas = [{"type": "text_delta", "text": half} for half in _halves(block["text"])]
             citations = block.get("citations") or ()
             deltas += [{"type": "citations_delta", "citation": cited} for cited in citations]
         elif "input" in block:
-            start, halves = {**block, "input": {}}, _halves(json_text(block["input"]))
+            start = {**block, "input": {}}
+            halves = _halves(json_text(block["input"]))
             deltas = [{"type": "input_json_delta", "partial_json": half} for half in halves]
         yield {"type": "content_block_start", "index": index, "content_block": start}
         for delta in deltas:

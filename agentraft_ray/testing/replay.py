@@ -45,7 +45,9 @@ class SideEffects(list[Any]):
 
     def append(self, action: Any) -> None:
         """Add an action."""
-        watcher, scope, ctx = self._watcher, current_scope.get(), running_step.get()
+        watcher = self._watcher
+        scope = current_scope.get()
+        ctx = running_step.get()
         is_plain_call = (
             scope is not None
             and scope.cost is not None

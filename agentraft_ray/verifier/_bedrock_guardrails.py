@@ -190,7 +190,8 @@ class BedrockGuardrailsVerifier(Verifier):
             return VerificationResult.ok(
                 reasoning="the output is empty, which the step allows", verifier=self.name
             )
-        started, spending = time.monotonic(), request.spending.part()
+        started = time.monotonic()
+        spending = request.spending.part()
         deadline = started + _TIME_SHARE * time_limit_s(request)
         values = await in_thread(self._source_values, request)
         checks = await in_thread(self._checks, request, values)

@@ -61,7 +61,8 @@ class FunctionCheck(CallableVerifier):
         return await in_thread(lambda: self._fn(**self._arguments(request)))
 
     def _arguments(self, request: VerifyInput) -> dict[str, Any]:
-        history, inputs = vars(request)["history"], request.task.inputs
+        history = vars(request)["history"]
+        inputs = request.task.inputs
         # The runtime's history loads only the outputs that are needed.
         steps = history.named(self.parameters.names) if hasattr(history, "named") else dict(history)
         self.check_names(steps, inputs)

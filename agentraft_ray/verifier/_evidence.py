@@ -85,10 +85,8 @@ class Evidence(SearchIndex):
         self.flags: list[tuple[str, bool | None]] = []
         fields = 0
         for path, value in dict.fromkeys(values):
-            label, flag = (
-                _label(path),
-                _FLAGS.get(value.lower(), value) if isinstance(value, str) else value,
-            )
+            label = _label(path)
+            flag = _FLAGS.get(value.lower(), value) if isinstance(value, str) else value
             if label and not isinstance(flag, str):
                 self.flags.append((path.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
             text = _text(value)

@@ -190,7 +190,8 @@ class JudgeSources:
         sent = [text for text in _system_prompts_in(request.calls) if text not in declared]
         if _size([sent]) > max_chars // 2:
             sent = []  # They stay among the calls, where they can be cut.
-        systems, max_chars = [*dict.fromkeys(declared), *sent], max_chars - _size([sent])
+        systems = [*dict.fromkeys(declared), *sent]
+        max_chars = max_chars - _size([sent])
         outputs = [text for _, text in self._earlier]
         groups = [[request.task.goal], self._inputs, *_latest_apart(outputs)]
         others = _size(groups)
@@ -205,7 +206,8 @@ class JudgeSources:
             trace = shorter if others + len(shorter.text) <= max_chars else trace
         selection = select_evidence(groups, query, max_chars - len(trace.text))
         task_goal, *texts = map(visible, selection.texts)
-        inputs, texts = "".join(texts[: len(self._inputs)]), texts[len(self._inputs) :]
+        inputs = "".join(texts[: len(self._inputs)])
+        texts = texts[len(self._inputs) :]
         earlier = tuple(
             (visible(step), text)
             for (step, whole), text in zip(self._earlier, texts, strict=True)
@@ -240,7 +242,8 @@ class JudgeSources:
         )
 
     def _groups(self, traced: list[tuple[str, str]]) -> list[list[str]]:
-        request, inputs = self._request, "\n".join(self._plain_inputs)
+        request = self._request
+        inputs = "\n".join(self._plain_inputs)
         is_in_prompt = any(role == "user" and inputs in text for role, text in traced)
         return [
             list(dict.fromkeys([request.task.goal, request.step.goal or ""])),
@@ -323,7 +326,8 @@ def _without_shown(call: TracedCall, systems: Sequence[str], sources: Sequence[s
     A prompt of `llm` also loses the long `sources`, so that they cannot displace its question.
     """
     if _is_prompt_call(call):
-        system, prompt = call.arguments["system"], call.arguments["prompt"]
+        system = call.arguments["system"]
+        prompt = call.arguments["prompt"]
         for text in sources:
             prompt = prompt.replace(text, _REPEATED)
         system = _REPEATED_SYSTEM if system in systems else system

@@ -132,14 +132,17 @@ def select_evidence(groups: Sequence[Sequence[str]], query: str, max_chars: int)
 def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> SelectedTexts:
     fitting = (size for size in _PASSAGE_CHARS if size * _MIN_PASSAGES <= max_chars)
     index, spans = _passages(texts, next(fitting, _PASSAGE_CHARS[-1]))
-    parts, ends, kept = [""] * len(texts), [0] * len(texts), 0
+    parts = [""] * len(texts)
+    ends = [0] * len(texts)
+    kept = 0
     # Short texts stay whole, and take half of the space at most.
     short_chars = max_chars // (2 * len(texts)) - len(_GAP)
     short = [at for at, (number, _, _) in enumerate(spans) if 0 < len(texts[number]) <= short_chars]
     for at in index.choose(query, max_chars, len(_GAP), short) if max_chars else ():
         number, start, end = spans[at]
         parts[number] += (_GAP if start > ends[number] else "") + index.lines[at]
-        ends[number], kept = end, kept + end - start
+        ends[number] = end
+        kept = kept + end - start
     marked = [
         part + (_GAP if 0 < end < len(text) else "")
         for part, end, text in zip(parts, ends, texts, strict=True)
@@ -150,7 +153,8 @@ def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Sele
 @functools.lru_cache(maxsize=_CACHED_INDEXES)
 def _passages(texts: tuple[str, ...], size: int) -> tuple[SearchIndex, list[tuple[int, int, int]]]:
     """Return an index of passages, and the text number, start and end of each passage."""
-    index, spans = SearchIndex(), []
+    index = SearchIndex()
+    spans = []
     for number, text in enumerate(texts):
         for start, end in _spans(text, size):
             index.add(text[start:end], terms(text[start:end]))

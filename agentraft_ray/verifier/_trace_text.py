@@ -83,7 +83,8 @@ def trace_text(calls: Sequence[TracedCall], max_chars: int, query: str = "") -> 
 
 
 def _priority(call: TracedCall, index: int) -> tuple[bool, bool, bool, int]:
-    is_effect, has_failed = call.kind == "effect", call.status != "succeeded"
+    is_effect = call.kind == "effect"
+    has_failed = call.status != "succeeded"
     # An agent's first call has its instructions.
     return is_effect and has_failed, is_effect or has_failed, index == 0, index
 
@@ -125,7 +126,8 @@ def _one_line(value: Any) -> str:
 
 
 def _largest_limit(entries: list[_Entry], max_chars: int) -> int:
-    low, high = _MIN_VALUE_CHARS, max(max_chars, _MIN_VALUE_CHARS)
+    low = _MIN_VALUE_CHARS
+    high = max(max_chars, _MIN_VALUE_CHARS)
     while low < high:
         middle = (low + high + 1) // 2
         low, high = (

@@ -138,7 +138,8 @@ class Spending:
     ) -> None:
         self._allowance = allowance
         self._whole = whole
-        self._request_permit, self._permits = request_permit, 0
+        self._request_permit = request_permit
+        self._permits = 0
         self._turn: asyncio.Lock | None = None
         self._spent = FREE
         self._charged = FREE  # This is like `_spent`, but unknown costs count at their maximum.
@@ -512,7 +513,8 @@ def _has_long_output(request: VerifyInput) -> bool:
 
 def is_long(output: Any) -> bool:
     """Return whether an output is too large to check on the event loop."""
-    size, waiting = 0, [output]
+    size = 0
+    waiting = [output]
     while waiting:
         item = waiting.pop()
         if isinstance(item, File):  # Reading it blocks.

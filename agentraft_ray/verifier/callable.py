@@ -120,7 +120,8 @@ def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationRes
     if isinstance(answer, VerificationResult):
         return answer if answer.verifier else answer.by(name)
     if isinstance(answer, ErrorType):
-        error_type, answer = answer, answer is ErrorType.NONE
+        error_type = answer
+        answer = answer is ErrorType.NONE
     if answer is True:
         return VerificationResult.ok(verifier=name)
     if answer is False:

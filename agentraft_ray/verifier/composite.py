@@ -90,7 +90,8 @@ async def ask_all(
     Returns:
         The verdicts by position. A verdict that has ended the round lists the skipped judges.
     """
-    started, votes = time.monotonic(), dict[int, VerificationResult]()
+    started = time.monotonic()
+    votes = dict[int, VerificationResult]()
     judges = [position for position, member in enumerate(members) if member.is_judge]
     for position, member in enumerate(members):
         if position not in judges:
@@ -194,9 +195,11 @@ class QuorumVerifier(CombinedVerifier):
             votes, lost = await self._vote_concurrently(request)
         elif self._rule == "veto":
             spare = len(self._members) - self._k
-            votes, lost = await ask_all(self._members, request, spare=spare), FREE
+            votes = await ask_all(self._members, request, spare=spare)
+            lost = FREE
         else:
-            votes, lost = await self._vote_sequentially(request), FREE
+            votes = await self._vote_sequentially(request)
+            lost = FREE
         verdict = self._verdict([votes[position] for position in sorted(votes)], lost)
         if self._rule == "veto" or verdict.passed:
             return verdict
@@ -428,9 +431,11 @@ class StepVerifier(CombinedVerifier):
         """
         general, _, own = previous.partition(_OWN)
         decided = (general.removesuffix("+") if own else general, own)
-        started, verdicts = time.monotonic(), {}
+        started = time.monotonic()
+        verdicts = {}
         for number in sorted((0, 1), key=lambda number: not decided[number]):
-            verifier, rest = self._both[number], rest_of(request, started)
+            verifier = self._both[number]
+            rest = rest_of(request, started)
             verdict = await (
                 _opinion_of(verifier, rest, decided[number])
                 if decided[number]

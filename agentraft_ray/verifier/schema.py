@@ -97,7 +97,8 @@ class SchemaVerifier(Verifier):
             form = schema if isinstance(schema, Mapping) else schema.model_json_schema()
             shape = json.dumps(form, sort_keys=True, default=repr)
         else:
-            form, shape = _form_of(schema), _shape_of(schema)
+            form = _form_of(schema)
+            shape = _shape_of(schema)
         self._kinds = _kinds_of(form, form.get("$defs", {}))
         self._identity = f"{name}({hashlib.sha256(shape.encode()).hexdigest()[:16]})"
 
@@ -358,14 +359,13 @@ def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
 def _flaw_of(error: Any) -> _Flaw:
     # The library's messages quote whole objects without a bound, so only a scalar value or a key is
     # quoted here.
-    path, value = _path(error.absolute_path), error.instance
+    path = _path(error.absolute_path)
+    value = error.instance
     if error.validator == "required":
         return _Flaw(path, str(error.message), True)
     if error.validator == "additionalProperties":
-        known, patterns = (
-            error.schema.get("properties", {}),
-            error.schema.get("patternProperties", {}),
-        )
+        known = error.schema.get("properties", {})
+        patterns = error.schema.get("patternProperties", {})
         extra = (
             key
             for key in value

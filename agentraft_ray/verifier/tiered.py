@@ -179,7 +179,8 @@ class TieredVerifier(CombinedVerifier):
         With `goes_above`, the next tier runs even if L1 passes the output. With `was_rejected`,
         there is no fallback to a lower tier's verdict if a higher tier gives none.
         """
-        started, was_evaded = time.monotonic(), False
+        started = time.monotonic()
+        was_evaded = False
         below = verdict = await ask(self.l1, request, bounded=False)
         spent = verdict.cost
         if verdict.kind is VerdictKind.FAULT:
@@ -207,7 +208,8 @@ class TieredVerifier(CombinedVerifier):
         return verdict if spent == verdict.cost else replace(verdict, cost=spent)
 
     def _is_doubtful(self, verdict: VerificationResult) -> bool:
-        limit, score = self._borderline_below, score_of(verdict)
+        limit = self._borderline_below
+        score = score_of(verdict)
         if verdict.kind not in GIVEN or verdict.confidence < limit:
             return True
         return score > 1.0 - limit if verdict.passed else score < limit

@@ -152,7 +152,8 @@ class ApiServer:
             # After a 403, kr8s would close the connections of all other requests and retry.
             raise_for_status=False,
         ) as response:
-            status_code, text = response.status_code, response.text
+            status_code = response.status_code
+            text = response.text
         if status_code == 401:
             # The token was rotated. kr8s reads it again when a request with its defaults fails.
             async with self._api.call_api("GET", version="", base="/api", timeout=_TIMEOUT_S):

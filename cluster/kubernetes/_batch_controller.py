@@ -43,7 +43,8 @@ async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
         )
         return
     await reconciler.set_finalizer(resource, is_set=True)
-    batch, jobs = AgentRaftBatch.parse(resource), await _jobs(reconciler, resource)
+    batch = AgentRaftBatch.parse(resource)
+    jobs = await _jobs(reconciler, resource)
     state = None
     if batch.spec.schedule is None and any(map(_is_replaced, jobs)):
         state = _RESTARTING
@@ -218,7 +219,8 @@ async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
     """
     if _is_final(resource) and is_true(resource, "Complete"):
         return True
-    batch, jobs = AgentRaftBatch.parse(resource), await _jobs(reconciler, resource)
+    batch = AgentRaftBatch.parse(resource)
+    jobs = await _jobs(reconciler, resource)
     await _suspend(reconciler, [*await reconciler.owned("CronJob", resource), *jobs], True)
     # If the Job is already deleted, only the status still has the batch's name in the store.
     last = resource.get("status", {}).get("batchName")

@@ -22,9 +22,12 @@ class Election:
     """
 
     def __init__(self, api: ApiServer, namespace: str, identity: str, duration_s: int) -> None:
-        self._api, self._identity, self._duration_s = api, identity, duration_s
+        self._api = api
+        self._identity = identity
+        self._duration_s = duration_s
         self._lease = reference("Lease", namespace, LEASE_NAME)
-        self._seen_version, self._seen_at = "", 0.0
+        self._seen_version = ""
+        self._seen_at = 0.0
         self._leads_until = -math.inf
 
     @property
@@ -60,7 +63,8 @@ class Election:
             await self._api.create(self._lease | {"spec": spec})
             return True
         if (version := lease["metadata"]["resourceVersion"]) != self._seen_version:
-            self._seen_version, self._seen_at = version, time.monotonic()
+            self._seen_version = version
+            self._seen_at = time.monotonic()
         is_taken = lease["spec"].get("holderIdentity") not in (None, "", self._identity)
         duration_s = lease["spec"].get("leaseDurationSeconds", self._duration_s)
         if is_taken and time.monotonic() - self._seen_at < duration_s:

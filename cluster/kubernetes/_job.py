@@ -65,7 +65,9 @@ class RayJobs:
     """A client for the Ray jobs (drivers) that run one batch."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str, batch: str) -> None:
-        self._session, self._url, self._batch = session, url.rstrip("/"), batch
+        self._session = session
+        self._url = url.rstrip("/")
+        self._batch = batch
 
     async def submit(self, arguments: Sequence[str]) -> str:
         """Start a driver, and return its submission id."""
@@ -176,7 +178,9 @@ class BatchJob:
     def __init__(
         self, client: Client, jobs: RayJobs, name: str, emit: Callable[[str], object]
     ) -> None:
-        self._client, self._jobs, self._emit = client, jobs, emit
+        self._client = client
+        self._jobs = jobs
+        self._emit = emit
         self._batch = AsyncBatch(client, name)
         self._last: JobReport | None = None
 
@@ -225,7 +229,8 @@ class BatchJob:
                 await self._report()
         finally:
             ended.cancel()
-        outcome, lines = ended.result(), await self._jobs.log_tail(submission_id)
+        outcome = ended.result()
+        lines = await self._jobs.log_tail(submission_id)
         _log.info("The Ray job has ended as %s.\n%s", outcome, "\n".join(lines))
         self._last = None  # the operator reads only the end of the log
         if outcome != "SUCCEEDED" or (status := await self._report()) is None:

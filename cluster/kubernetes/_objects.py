@@ -136,7 +136,8 @@ def agentraft_pod(
     pod = restricted_pod(cluster) | present(serviceAccountName=spec.service_account_name)
     pod["containers"] = [container]
     for index, volume in enumerate(spec.volumes):
-        name, path = f"volume-{index}", volume.mount_path
+        name = f"volume-{index}"
+        path = volume.mount_path
         mount_claim(pod, name, volume.claim_name, path, read_only=volume.read_only)
     return pod
 

@@ -62,7 +62,8 @@ async def run_operator(settings: OperatorSettings) -> None:
             f"Cannot connect to the Kubernetes API server: {error!r}. Run the operator in a "
             "pod, or set KUBECONFIG."
         ) from error
-    api, identity = ApiServer(client), f"{socket.gethostname()}_{secrets.token_hex(4)}"
+    api = ApiServer(client)
+    identity = f"{socket.gethostname()}_{secrets.token_hex(4)}"
     _log.info("Started as %s.", identity)
     election = Election(api, client.namespace, identity, settings.lease_duration_s)
     await _Operator(api, election, settings).run()
@@ -70,7 +71,9 @@ async def run_operator(settings: OperatorSettings) -> None:
 
 class _Operator:
     def __init__(self, api: ApiServer, election: Election, settings: OperatorSettings) -> None:
-        self._api, self._election, self._settings = api, election, settings
+        self._api = api
+        self._election = election
+        self._settings = settings
         self._applied: dict[str, str] = {}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENCY)
         self._progress_at = time.monotonic()

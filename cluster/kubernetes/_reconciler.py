@@ -77,7 +77,8 @@ class Reconciler:
     def __init__(self, api: ApiServer, namespace: str | None, applied: Mapping[str, str]) -> None:
         self.api = api
         self.applied: dict[str, str] = {}
-        self._namespace, self._applied_before = namespace, applied
+        self._namespace = namespace
+        self._applied_before = applied
         self._lists: dict[str, list[Manifest]] = {}
         self._lock = asyncio.Lock()
 
@@ -107,7 +108,9 @@ class Reconciler:
         Raises:
             InvalidConfig: An object with this name belongs to something else.
         """
-        kind, metadata, digest = desired["kind"], desired["metadata"], digest_of(desired)
+        kind = desired["kind"]
+        metadata = desired["metadata"]
+        digest = digest_of(desired)
         live = await self.find(kind, metadata["namespace"], metadata["name"])
         live = live or await self.api.get(desired)
         if live is not None and not is_owned(live, owner):
@@ -170,7 +173,8 @@ class Reconciler:
             conditions: The value of each condition, by type.
             fields: The fields to change. None removes a field.
         """
-        old, metadata = resource.get("status", {}), resource["metadata"]
+        old = resource.get("status", {})
+        metadata = resource["metadata"]
         state = state._replace(message=state.message[:_MAX_MESSAGE_CHARS])
         status = old | fields | {"observedGeneration": metadata["generation"]}
         status = {name: value for name, value in status.items() if value is not None}
@@ -186,7 +190,8 @@ class Reconciler:
 
     async def record(self, resource: Manifest, state: ResourceState) -> None:
         """Log a resource's state, and try to create a Kubernetes Event for it."""
-        namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+        namespace = resource["metadata"]["namespace"]
+        name = resource["metadata"]["name"]
         _log.info("%s %s/%s: %s. %s", resource["kind"], namespace, name, *state[:2])
         event = reference("Event", namespace) | {
             "metadata": {"namespace": namespace, "generateName": f"{name}-"},
@@ -206,7 +211,8 @@ class Reconciler:
 
 
 def _condition(resource: Manifest, kind: str, value: bool, state: ResourceState) -> Manifest:
-    old, status = condition_of(resource, kind), str(value)
+    old = condition_of(resource, kind)
+    status = str(value)
     return {
         "type": kind,
         "status": status,

@@ -88,7 +88,8 @@ def render_batch(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> list[Manif
         "template": {"metadata": {"labels": labels}, "spec": _batch_pod(batch, cluster)},
     }
     if spec.schedule is None:
-        kind, body = "Job", job | {"suspend": spec.suspend}
+        kind = "Job"
+        body = job | {"suspend": spec.suspend}
     else:
         kind = "CronJob"
         body = {

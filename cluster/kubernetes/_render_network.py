@@ -55,7 +55,8 @@ def render_network_policies(cluster: AgentRaftCluster) -> list[Manifest]:
 
 def _policy(cluster: AgentRaftCluster, name: str, pods: _Peer, **rules: list[_Rule]) -> Manifest:
     spec = {**pods, "policyTypes": ["Ingress", "Egress"], **present(**rules)}
-    api_version, name = "networking.k8s.io/v1", name_of(cluster, name)
+    api_version = "networking.k8s.io/v1"
+    name = name_of(cluster, name)
     return manifest(cluster, api_version, "NetworkPolicy", name, "network", spec=spec)
 
 

@@ -64,7 +64,8 @@ def render_ray_cluster(cluster: AgentRaftCluster) -> list[Manifest]:
 
 def render_api(cluster: AgentRaftCluster) -> list[Manifest]:
     """Return the RayService of the HTTP API, or nothing if the cluster has no API."""
-    api, name = cluster.spec.api, name_of(cluster, "api")
+    api = cluster.spec.api
+    name = name_of(cluster, "api")
     if api is None:
         return []
     variables: Variables = {

@@ -25,7 +25,9 @@ def generate_secrets(cluster: AgentRaftCluster) -> list[Manifest]:
     are in the same Secret, so any subset can be created. The Secrets are immutable, so that an
     accidental `kubectl apply` cannot replace the encryption key.
     """
-    key, token, gcs_password = encryption_key(cluster), ray_token_key(cluster), _password()
+    key = encryption_key(cluster)
+    token = ray_token_key(cluster)
+    gcs_password = _password()
     certificate, authority_key = generate_authority()
     values = {
         key.name: {key.key: base64.b64encode(secrets.token_bytes(32)).decode()},
@@ -51,7 +53,8 @@ def generate_secrets(cluster: AgentRaftCluster) -> list[Manifest]:
 
 
 def _log_store_values(cluster: AgentRaftCluster) -> dict[str, str]:
-    password, admin_password = _password(), _password()
+    password = _password()
+    admin_password = _password()
     # Unauthenticated clients, such as the probes, can only ping. `admin` is for backups.
     users = (
         "user default on nopass resetkeys resetchannels -@all +ping\n"

@@ -79,7 +79,8 @@ def _valkey(
     storage: str,
     when_deleted: str,
 ) -> list[Manifest]:
-    name, labels = name_of(cluster, component), selector_of(cluster, component)
+    name = name_of(cluster, component)
+    labels = selector_of(cluster, component)
     claim = {
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": storage}},

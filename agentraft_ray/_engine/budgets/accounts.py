@@ -35,7 +35,9 @@ class BudgetAccounts:
     """One owner's meters, and the requests that its runs make to them."""
 
     def __init__(self, logs: RunLogs, owner: Callable[[], str], spawn: Spawn) -> None:
-        self._logs, self._owner, self._spawn = logs, owner, spawn
+        self._logs = logs
+        self._owner = owner
+        self._spawn = spawn
         self._stored: dict[tuple[bool, str], AccountMeter] = {}
         self._of_run: dict[ActiveRun, AccountMeter] = {}
 
@@ -112,7 +114,8 @@ class BudgetAccounts:
 
     async def _family(self, run: ActiveRun) -> AccountMeter | None:
         """Return the meter of a run's own budget. A run without relatives keeps it in memory."""
-        state, meter = run.state, self._of_run.get(run)
+        state = run.state
+        meter = self._of_run.get(run)
         if run.is_gone or not budget.limits_spending(run.machine):
             return None
         is_shared = bool(state.task.parent or state.started_children)

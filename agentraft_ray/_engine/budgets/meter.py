@@ -78,12 +78,15 @@ class AccountMeter:
         owner: Callable[[], str],
         spawn: Spawn,
     ) -> None:
-        self._logs, self._stored, self.is_stored = logs, stored, stored is not None
+        self._logs = logs
+        self._stored = stored
+        self.is_stored = stored is not None
         self._in_memory: Account | None = None
         self._root: ActiveRun | None = None
         self._opened: ActiveRun | None = None  # The root whose limits and logs the account has.
         self.verdicts: dict[tuple[ActiveRun, Call], None] = {}
-        self._owner, self._spawn = owner, spawn
+        self._owner = owner
+        self._spawn = spawn
         self._shares: dict[ActiveRun, _Share] = {}
         self._requests: list[_Request] = []
         self._unsent = FREE
@@ -120,7 +123,8 @@ class AccountMeter:
 
     def note(self, run: ActiveRun) -> None:
         """Charge a run's new spending, and release the holds of its ended work."""
-        machine, state = run.machine, run.state
+        machine = run.machine
+        state = run.state
         is_over = run.is_gone or state.finished is not None
         if (share := self._shares.get(run)) is None:
             if not is_over:  # Earlier spending was charged by earlier owners, or by the origin.
@@ -195,16 +199,22 @@ class AccountMeter:
         finally:
             for request in self._requests:
                 request.reply.cancel()
-            self.writer, self._requests = None, []
+            self.writer = None
+            self._requests = []
 
     async def _send(self) -> None:
         # The holds are read together with the charges that replace them.
-        shares, requests = self._shares.values(), list(self._requests)
+        shares = self._shares.values()
+        requests = list(self._requests)
         steps = (attempt.spec.name for share in shares for attempt, _ in share.attempts.values())
         calls = sum((cost for share in shares for cost in share.quotes.values()), FREE)
         holds = Holds(uuid.uuid4().bytes, calls, attempts=Counter(steps))
-        cost, measured, self._unsent, self._measured = self._unsent, self._measured, FREE, []
-        root, opening = self._root, None
+        cost = self._unsent
+        measured = self._measured
+        self._unsent = FREE
+        self._measured = []
+        root = self._root
+        opening = None
         if root is not None and root in self._shares:
             opening = _Opening(root, self._shares[root].charged, root is not self._opened)
         transact = partial(self._transact, holds, cost, measured, requests, opening)
@@ -247,7 +257,8 @@ class AccountMeter:
                 await self._remove_lost_owners(account)
                 own = account.owners.setdefault(self._owner(), Holds())
                 if own.write != holds.write and (cost != FREE or measured):
-                    own.write, account.spent = holds.write, account.spent + cost
+                    own.write = holds.write
+                    account.spent = account.spent + cost
                     for step, used in measured:
                         account.measure(step, used)
             if opening is not None and (opening.is_due or account is None):
@@ -256,7 +267,8 @@ class AccountMeter:
                 self.balance = None
                 return ["start"] * len(requests)
             own = account.owners[self._owner()]
-            own.calls, own.attempts = holds.calls, dict(holds.attempts)
+            own.calls = holds.calls
+            own.attempts = dict(holds.attempts)
             decisions = self._decide(account, own, requests)
             if self._stored is None:
                 self._in_memory = account
@@ -270,8 +282,10 @@ class AccountMeter:
 
     async def _open(self, old: Account | None, opening: _Opening, write: bytes) -> Account:
         """Return a run's account with its present limits, and at least the total in the logs."""
-        state, logs = opening.run.state, self._logs
-        limits, uid = state.plan.policies.budget, f"{state.run_id}/{state.admitted_at}"
+        state = opening.run.state
+        logs = self._logs
+        limits = state.plan.policies.budget
+        uid = f"{state.run_id}/{state.admitted_at}"
         assert limits is not None
         spent = opening.charged + state.of_children.charged
         unlogged = await CallReader(logs.store, logs.cipher, state.run_id).unlogged_cost(state)
@@ -281,7 +295,9 @@ class AccountMeter:
         return msgspec.structs.replace(old, limits=limits, spent=larger(old.spent, spent))
 
     def _decide(self, account: Account, own: Holds, requests: list[_Request]) -> list[Decision]:
-        decisions, full, started = list[Decision](), set[str](), set[tuple[ActiveRun, int]]()
+        decisions = list[Decision]()
+        full = set[str]()
+        started = set[tuple[ActiveRun, int]]()
         for request in requests:
             run, call, _, quote, attempt = request
             share = self._shares.get(run)
@@ -292,7 +308,8 @@ class AccountMeter:
             elif not attempt or attempt.step in share.attempts or (run, attempt.step) in started:
                 decision = account.decide_call(quote)
                 if decision == "start" and quote is not None:
-                    own.calls, own.until = own.calls + quote.most, time.time() + _QUOTE_TTL_S
+                    own.calls = own.calls + quote.most
+                    own.until = time.time() + _QUOTE_TTL_S
             else:
                 step = attempt.spec.name
                 decision = "wait" if step in full else account.decide_attempt(step)
@@ -327,6 +344,7 @@ def _own_spending(run: ActiveRun) -> Cost:
 
 def _increase(old: Cost, new: Cost) -> Cost:
     """Return the difference of two totals. An earlier unknown price does not carry over."""
-    tokens, usd = new.tokens - old.tokens, new.usd_at_least - old.usd_at_least
+    tokens = new.tokens - old.tokens
+    usd = new.usd_at_least - old.usd_at_least
     is_unknown = new.usd is None and (old.usd is not None or (tokens > 0 and not usd))
     return Cost(tokens, None, 0.0, usd) if is_unknown else Cost(tokens, usd)

@@ -63,7 +63,8 @@ class EntityLeases:
                 "lease. Name the argument that it changes with guard.effect(entity=...).",
                 own.request.name,
             )
-        queue, loop = self._queue_of(own), asyncio.get_running_loop()
+        queue = self._queue_of(own)
+        loop = asyncio.get_running_loop()
         until = loop.time() + _REQUEST_S
         async with queue.turn:  # Each earlier request leaves by its own, earlier deadline.
             while True:
@@ -88,7 +89,8 @@ class EntityLeases:
         machine = self._machine_of(own.run_id)
         if machine is None or not machine.waits_for(own.call):
             return LeaseReply()
-        tables, is_unchanged = await tables_of(self._logs, own.request.keys), True
+        tables = await tables_of(self._logs, own.request.keys)
+        is_unchanged = True
         for index, table in enumerate(tables):
             reply = await self._try_one(table, hold_id, own)
             if not reply.is_granted:
@@ -103,7 +105,8 @@ class EntityLeases:
 
     async def _try_one(self, table: EntityTable, hold_id: str, own: Hold) -> LeaseReply:
         while True:
-            entity, unknown = await table.read(), None
+            entity = await table.read()
+            unknown = None
             for key, other in list(entity.holds.items()):
                 if key == hold_id or await self._encloses(other, own):
                     continue
@@ -125,7 +128,9 @@ class EntityLeases:
         """Return True if the execution that holds a lease may still release it."""
         if hold.stage == "unknown":
             return False
-        machine, token, store = self._machine_of(hold.run_id), hold.call.token, self._logs.store
+        machine = self._machine_of(hold.run_id)
+        token = hold.call.token
+        store = self._logs.store
         if machine is not None and machine.token == token:
             effect = machine.running_effects.get(hold.request.effect)
             return machine.waits_for(hold.call) or bool(effect and effect.call == hold.call.number)

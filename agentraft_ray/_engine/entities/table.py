@@ -113,7 +113,8 @@ async def tables_of(logs: RunLogs, keys: Iterable[bytes]) -> list[EntityTable]:
 
 async def release_unknown(logs: RunLogs, lease: tuple[str, str], by: str) -> None:
     """Release the entities of the unknown effect that holds a lease."""
-    named, hold_id = EntityTable(logs, lease[0]), lease[1]
+    named = EntityTable(logs, lease[0])
+    hold_id = lease[1]
     hold = (await named.read()).holds.get(hold_id)
     tables = [] if hold is None else await tables_of(logs, hold.request.keys)
     # The named table comes last, because a repeated call finds the other tables through it.

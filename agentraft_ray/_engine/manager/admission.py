@@ -156,7 +156,8 @@ class RunAdmitter(Generic[P]):
     async def _write_admissions(
         self, admissions: Sequence[PendingSubmission]
     ) -> list[Admission | StoreError]:
-        admitting, new_runs = self._held.admitting, [admission.new for admission in admissions]
+        admitting = self._held.admitting
+        new_runs = [admission.new for admission in admissions]
         for new in new_runs:
             admitting[new.run_id] = admitting.get(new.run_id, 0) + 1
         try:

@@ -110,7 +110,8 @@ class RunFollowers(Generic[P]):
 
         The follower is notified when the run has been released.
         """
-        pending, run = self._held.pending.get(run_id), self._held.active.get(run_id)
+        pending = self._held.pending.get(run_id)
+        run = self._held.active.get(run_id)
         if pending is not None and list(pending.followers) == [follower]:
             pending.is_released = True
             pending.wake()
@@ -126,7 +127,8 @@ class RunFollowers(Generic[P]):
         Unless the manager is persistent, a run without followers is dropped as if its owner had
         died.
         """
-        pending, run = self._held.pending.get(run_id), self._held.active.get(run_id)
+        pending = self._held.pending.get(run_id)
+        run = self._held.active.get(run_id)
         if pending is not None and follower in pending.followers:
             del pending.followers[follower]
             if not pending.followers and not self._held.persistent:
@@ -163,7 +165,8 @@ class RunFollowers(Generic[P]):
 
     def on_finished(self, run: ManagedRun[P]) -> None:
         """Report a finished run to its followers."""
-        state, last = run.state, run.state.plan.size - 1
+        state = run.state
+        last = run.state.plan.size - 1
         assert state.finished is not None
         self._held.note(self._held.ended, run.run_id, None)
         self._restorer.left(run)

@@ -82,7 +82,8 @@ class HeldRuns(Generic[P]):
             self._resting = {
                 run for run in self._resting if not run.is_gone and run.state.parked is not None
             }
-            free, count = self.max_runs - self.count + len(self._resting), 0
+            free = self.max_runs - self.count + len(self._resting)
+            count = 0
             for request in new:
                 free -= request.run_id not in self.pending and request.run_id not in self.unloaded
                 if free < 0:

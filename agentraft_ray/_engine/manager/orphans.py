@@ -65,12 +65,14 @@ class OrphanFinder(Generic[P]):
         Raises:
             StoreError: The store cannot be read.
         """
-        count, alive = 0, {"": False}
+        count = 0
+        alive = {"": False}
         run_ids = [
             run_id for run_id in await self._logs.store.open_runs() if not self._held.holds(run_id)
         ]
         for start in range(0, len(run_ids), CHUNK_RUNS):
-            part, free = run_ids[start : start + CHUNK_RUNS], []
+            part = run_ids[start : start + CHUNK_RUNS]
+            free = []
             for run_id, meta in zip(part, await self._logs.store.metas(part), strict=True):
                 if (
                     not isinstance(meta, RunMeta)
@@ -116,7 +118,9 @@ class OrphanFinder(Generic[P]):
         This happens when a promoted replica has missed the end of a run or another owner's claim,
         or when the reply to a submission or claim was lost. May raise StoreError.
         """
-        ended, unconfirmed, yielded = self._held.ended, self._held.unconfirmed, self._held.yielded
+        ended = self._held.ended
+        unconfirmed = self._held.unconfirmed
+        yielded = self._held.yielded
         if not ended and not unconfirmed and not yielded:
             return
         run_ids = [

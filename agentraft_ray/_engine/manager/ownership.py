@@ -44,7 +44,8 @@ class OwnershipChecks(Generic[P]):
         """
         if self._owner.is_late:
             await self._owner.alive()
-        lapses, run_id = self._owner.lapses, run.run_id
+        lapses = self._owner.lapses
+        run_id = run.run_id
         if lapses == run.lapses:
             return
         meta = await self._logs.meta(run_id)
@@ -76,7 +77,8 @@ class OwnershipChecks(Generic[P]):
         Check `runs`, or all runs if it is None, and return the number dropped. May raise
         StoreError.
         """
-        checked, lost = list(self._scheduler.runs.values() if runs is None else runs), 0
+        checked = list(self._scheduler.runs.values() if runs is None else runs)
+        lost = 0
         logs = [
             Acknowledged(run.acknowledged.token, run.acknowledged.index, run.acknowledged.head)
             for run in checked

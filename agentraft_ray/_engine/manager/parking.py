@@ -40,7 +40,8 @@ class RunParker(Generic[P]):
         The store may still create the run under this manager's lease, which would keep other owners
         from resuming it.
         """
-        logs, run_id = self._logs, admitted.run_id
+        logs = self._logs
+        run_id = admitted.run_id
         # The store processes this after the first submission.
         await logs.admit(run_id, admitted.task, admitted.plan)
         state = await logs.fold(run_id)

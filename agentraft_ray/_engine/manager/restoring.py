@@ -159,10 +159,8 @@ class RunRestorer(Generic[P]):
         self.reload(new.run_id)
         pending = self._held.pending.setdefault(new.run_id, new)
         if pending is not new:
-            pending.hosted, pending.rewound = (
-                pending.hosted or new.hosted,
-                pending.rewound or new.rewound,
-            )
+            pending.hosted = pending.hosted or new.hosted
+            pending.rewound = pending.rewound or new.rewound
             pending.is_released = pending.is_released and new.is_released
             for follower, listens in new.followers.items():
                 pending.followers[follower] = listens or pending.followers.get(follower, False)
@@ -194,7 +192,8 @@ class RunRestorer(Generic[P]):
     async def _restore(self, pending: PendingRun[P]) -> None:
         run_id = pending.run_id
         while self._held.pending.get(run_id) is pending:
-            hosted, pending.is_stale = pending.hosted, False
+            hosted = pending.hosted
+            pending.is_stale = False
             try:
                 async with self._recoveries:
                     watch = await self._try_claim(pending)
@@ -272,7 +271,8 @@ class RunRestorer(Generic[P]):
             and (watch := await self._reason_to_yield(pending, meta)) is not None
         ):
             return watch
-        trace, lapses = traced(hosted.plan, run_id, admitted.trace), self._owner.lapses
+        trace = traced(hosted.plan, run_id, admitted.trace)
+        lapses = self._owner.lapses
         code = hosted.owner_code(run_id)
         answer = await self._recovery.claim(run_id, meta, trace, code)
         if answer.kind is AnswerKind.LEASED:
@@ -291,7 +291,8 @@ class RunRestorer(Generic[P]):
         Raises:
             FingerprintMismatch: No pipeline matches, or it cannot read the run's outputs.
         """
-        hosted, run_id = pending.hosted, pending.run_id
+        hosted = pending.hosted
+        run_id = pending.run_id
         if hosted is None or hosted.fingerprint != admitted.fingerprint:
             try:
                 hosted = await self._find_pipeline(admitted)
@@ -312,7 +313,8 @@ class RunRestorer(Generic[P]):
         if meta.status != "parked":
             return None
         state = await self._logs.fold(pending.run_id)
-        waits, owner = state.parked or (), state.token.owner
+        waits = state.parked or ()
+        owner = state.token.owner
         changed = Condition(lambda now: now.index != state.index)
         if needs_operator(waits):
             return _Watch(changed)
@@ -390,7 +392,8 @@ class RunRestorer(Generic[P]):
         trace: RunTrace | None,
         lapses: int,
     ) -> None:
-        commits, run_id = self._starter.new_commits(), pending.run_id
+        commits = self._starter.new_commits()
+        run_id = pending.run_id
         recovered = await self._recovery.restore(
             run_id, claimed, None if commits is None else _noting(commits)
         )
@@ -414,10 +417,8 @@ class RunRestorer(Generic[P]):
             state = await self._logs.fold(run_id, None if commits is None else _noting(commits))
             if state.finished is None:  # Another process has reopened the run in the meantime.
                 return
-            last, outputs = (
-                state.plan.size - 1,
-                RunOutputs(state, (None,), self._logs.store, self._logs.cipher, 0),
-            )
+            last = state.plan.size - 1
+            outputs = RunOutputs(state, (None,), self._logs.store, self._logs.cipher, 0)
             output = (
                 (await outputs.fetch((last,)))[last]
                 if state.finished.outcome == "succeeded"

@@ -461,7 +461,8 @@ class RunManager(Generic[P]):
                 self.scheduler.appended([item], [answer])
 
     async def _mirror_append(self, item: tuple[ManagedRun[P], AppendEntry], answer: Answer) -> None:
-        run, ready = item[0], item[0].ready
+        run = item[0]
+        ready = item[0].ready
         assert ready is not None
         assert self._mirror is not None
         await self._mirror.follow(run.state, run.outputs, ready.index, ready.decided)

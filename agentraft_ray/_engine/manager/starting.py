@@ -60,7 +60,8 @@ class RunStarter(Generic[P]):
     ) -> None:
         """Start a run that was just created. `is_missed` means that it may have commands."""
         assert request.hosted is not None
-        state, commits = admission.state, self.new_commits()
+        state = admission.state
+        commits = self.new_commits()
         if commits is not None:
             commits.expect(state.plan.size)
         run = self._new_run(
@@ -85,7 +86,8 @@ class RunStarter(Generic[P]):
         commits: Commits | None,
     ) -> None:
         """Continue a restored run, unless its log has lost records or it was released."""
-        run_id, (state, commands, lost) = pending.run_id, recovered
+        run_id = pending.run_id
+        state, commands, lost = recovered
         run = self._new_run(pending, hosted, state, trace, commits)
         for follower in run.listeners:
             follower.attached(run_id, state.index, None)
@@ -124,7 +126,8 @@ class RunStarter(Generic[P]):
             context=pending.context,
             listening=self._listening,
         )
-        run.commits, run.lapses = commits, self._owner.lapses
+        run.commits = commits
+        run.lapses = self._owner.lapses
         self._on_start()
         # A user may retry a child after its parent has ended.
         if (parent := state.task.parent) and not state.was_reopened:

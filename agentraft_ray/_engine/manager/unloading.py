@@ -57,7 +57,8 @@ class RunUnloader(Generic[P]):
                 self._unload(oldest)
 
     def _can_unload(self, run: ManagedRun[P]) -> bool:
-        machine, waits = run.machine, run.state.parked
+        machine = run.machine
+        waits = run.state.parked
         if not waits or not waits_only_for_humans(waits) or run.is_gone or run.is_draining:
             return False
         return (

@@ -48,7 +48,10 @@ class _Call(HttpCall):
         given = options.get("json")
         content = options.get("data") if given is None else session.json_serialize(given)
         super().__init__(method, str(url), headers, content)
-        self._aiohttp, self._url, self._options, self._original = aiohttp, url, options, original
+        self._aiohttp = aiohttp
+        self._url = url
+        self._options = options
+        self._original = original
 
     def change(self, url: str, content: bytes) -> None:
         headers = headers_for(url, self.headers, content)
@@ -105,7 +108,8 @@ class _TappedReader:
     """A proxy of a `StreamReader` that reports what it returns."""
 
     def __init__(self, reader: Any, tap: StreamTap) -> None:
-        self._reader, self._tap = reader, tap
+        self._reader = reader
+        self._tap = tap
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("iter_"):  # These call the methods of `_READS`.

@@ -33,7 +33,8 @@ def body_of(content: bytes, recorder: ModelRecorder | None) -> Json:
     """Return `decoded(content)`, which may share messages with the recorder's previous body."""
     if recorder is None:
         return decoded(content)
-    known, rest = _latest.get(recorder), content
+    known = _latest.get(recorder)
+    rest = content
     if known and content.startswith(known.prefix) and content.startswith(b",", len(known.prefix)):
         rest = known.opening + content[len(known.prefix) + 1 :]
     body = decoded(rest)

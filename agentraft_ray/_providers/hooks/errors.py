@@ -43,7 +43,8 @@ class ErrorResponse(AgentRaftError):
         body = decoded(content)
         code = self.headers.get(_AWS_CODE, "").partition(":")[0] or body.get("__type")
         self.code = str(code or getattr(error_in(body), "code", ""))
-        self.status_code, self.url = status, request.base_url
+        self.status_code = status
+        self.url = request.base_url
         self.operation_name = request.operation
         super().__init__(f"{request.model}: HTTP {status} {self.code} {self.text}")
 
@@ -53,10 +54,12 @@ class ErrorResponse(AgentRaftError):
         headers = without_encoding(getattr(self, "headers", replayed))
         if not self.code:
             headers.pop(_AWS_CODE, None)
-        status, text = self.status_code, self.text
+        status = self.status_code
+        text = self.text
         if (status == 429 or _RATE_LIMIT in text) and model_fault(self) is FaultKind.TOO_LONG:
             # SDKs and frameworks would wait and repeat a request that can never fit a rate limit.
-            status, text = 400, text.replace(_RATE_LIMIT, "context_length_exceeded")
+            status = 400
+            text = text.replace(_RATE_LIMIT, "context_length_exceeded")
         return status, {**headers, _ORIGIN: str(id(self))}, text.encode()
 
 

@@ -25,7 +25,8 @@ class ServerSentEvents:
     content_type = "text/event-stream"
 
     def __init__(self, end: bytes = b"") -> None:
-        self.is_done, self._end = False, end
+        self.is_done = False
+        self._end = end
         self._rest = b""
         self._data: list[bytes] = []
 
@@ -36,7 +37,8 @@ class ServerSentEvents:
             if line.startswith(b"data:"):
                 self._data.append(line[5:].strip())
             elif self._data and not line.strip():
-                data, self._data = b"\n".join(self._data), []
+                data = b"\n".join(self._data)
+                self._data = []
                 if data.startswith(b"[DONE]"):
                     self.is_done = True
                 else:
@@ -62,13 +64,15 @@ class AwsEvents:
     def __init__(self, *, has_chunks: bool) -> None:
         from botocore.eventstream import EventStreamBuffer  # noqa: PLC0415 - optional dependency
 
-        self._buffer, self._has_chunks = EventStreamBuffer(), has_chunks
+        self._buffer = EventStreamBuffer()
+        self._has_chunks = has_chunks
 
     def decode(self, chunk: bytes) -> Iterator[Json]:
         """Yield the events that a chunk completes."""
         self._buffer.add_data(chunk)
         for message in self._buffer:
-            headers, payload = message.headers, decoded(message.payload)
+            headers = message.headers
+            payload = decoded(message.payload)
             name = headers.get(":event-type") or headers.get(":exception-type", "unknownException")
             if name == "chunk":
                 yield decoded(base64.b64decode(payload.get("bytes", "")))
@@ -101,7 +105,9 @@ class StreamTap:
     def __init__(
         self, exchange: Exchange, raising: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        self._exchange, self._raising, self._codec = exchange, raising, codec_of(exchange.request)
+        self._exchange = exchange
+        self._raising = raising
+        self._codec = codec_of(exchange.request)
         self._is_reading = False  # httpx closes a response itself before the last chunk is decoded.
         exchange.open_stream()
 

@@ -277,8 +277,10 @@ class Exchange:
                 return
             if self.stream is not None:
                 self._charge(self.stream.response())
-            self._is_closed, self.stream = True, None
-            permit, self._permit = self._permit, None
+            self._is_closed = True
+            self.stream = None
+            permit = self._permit
+            self._permit = None
         if permit is not None:
             permit.release()
             if self._response is not None:

@@ -20,7 +20,8 @@ def hook(httpx: ModuleType) -> None:
     A tracing library may hold a reference to the original `send`, which would bypass a wrapper.
     """
     name = "_send_handling_auth" if hasattr(httpx.Client, "_send_handling_auth") else "send"
-    blocking, asynchronous = getattr(httpx.Client, name), getattr(httpx.AsyncClient, name)
+    blocking = getattr(httpx.Client, name)
+    asynchronous = getattr(httpx.AsyncClient, name)
 
     @functools.wraps(blocking)
     def send(client: Any, request: Any, *args: Any, **options: Any) -> Any:
@@ -45,7 +46,9 @@ class _Call(HttpCall):
     def __init__(self, httpx: ModuleType, request: Any, original: Callable[[Any], Any]) -> None:
         content = request.read() if isinstance(request.stream, httpx.ByteStream) else None
         super().__init__(request.method, str(request.url), request.headers, content)
-        self._httpx, self._request, self._original = httpx, request, original
+        self._httpx = httpx
+        self._request = request
+        self._original = original
 
     async def run(self) -> Any:
         try:
@@ -55,7 +58,8 @@ class _Call(HttpCall):
             raise
 
     def change(self, url: str, content: bytes) -> None:
-        headers, old = headers_for(url, self.headers, content), self._request
+        headers = headers_for(url, self.headers, content)
+        old = self._request
         self._request = self._httpx.Request(
             old.method, url, headers=headers, content=content, extensions=old.extensions
         )

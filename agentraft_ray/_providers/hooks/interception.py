@@ -46,7 +46,9 @@ class HttpCall(ABC):
     response: Any
 
     def __init__(self, method: str, url: str, headers: Mapping[str, str], content: object) -> None:
-        self.method, self.url, self.headers = method.upper(), url, headers
+        self.method = method.upper()
+        self.url = url
+        self.headers = headers
         self.response_headers: dict[str, str] = {}
         content = content.encode(errors="replace") if isinstance(content, str) else content
         self.content = bytes(content) if isinstance(content, bytes | bytearray) else b""
@@ -147,7 +149,8 @@ async def intercept(call: HttpCall) -> Any:
 
 async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str, str]]:
     """Send a request, and count it against the rate limits of the enclosing call."""
-    outer, counter = _sending.get(), request_counter.get()
+    outer = _sending.get()
+    counter = request_counter.get()
     # urllib3 retries a request by calling itself.
     is_new = outer is None or outer.library is type(call)
     counted = counter.http_request(is_async=call.is_async) if counter and is_new else nullcontext()

@@ -72,7 +72,8 @@ def model_request(
     host = parts.netloc.rpartition("@")[2]
     base_url = f"{parts.scheme}://{host}"
     is_aws = "bedrock" in host or "/bedrock" in headers.get("authorization", "")
-    model, is_streamed = body.get("model"), body.get("stream") is True
+    model = body.get("model")
+    is_streamed = body.get("stream") is True
     wire: Wire | None
     if ending in _OPERATIONS:
         wire, fields = _OPERATIONS[ending]
@@ -82,14 +83,17 @@ def model_request(
         elif body.keys().isdisjoint(fields) or not (is_known or wire == "openai_chat"):
             return None
         vendor = "anthropic" if ending.startswith("/v1/") else "openai"
-        provider, operation = "bedrock" if is_aws else vendor, ending
+        provider = "bedrock" if is_aws else vendor
+        operation = ending
         base_url += path.removesuffix(ending)
     elif ending in _BEDROCK:
         is_known = is_aws or "amz-sdk-request" in headers or _has_bedrock_fields(ending, body)
         if not is_known or (found := _BEDROCK_PATH.search(path)) is None:
             return None
-        (operation, wire), model = _BEDROCK[ending], found[1]
-        provider, is_streamed = "bedrock", ending.endswith("-stream")
+        operation, wire = _BEDROCK[ending]
+        model = found[1]
+        provider = "bedrock"
+        is_streamed = ending.endswith("-stream")
     else:
         model = path.removesuffix(ending).rpartition("/")[2]
         is_google = host.endswith(".googleapis.com") or "x-goog-api-client" in headers
@@ -100,8 +104,10 @@ def model_request(
             or not (is_known or (is_google and "/models/" in path))
         ):
             return None
-        provider, operation = "anthropic" if "anthropic_version" in body else "gemini", ending[1:]
-        is_streamed, wire = ending.startswith(":stream"), _google_wire(ending, body, parts.query)
+        provider = "anthropic" if "anthropic_version" in body else "gemini"
+        operation = ending[1:]
+        is_streamed = ending.startswith(":stream")
+        wire = _google_wire(ending, body, parts.query)
     tier = requested_tier(body)
     if wire == "invoke_model":
         tier = headers.get("x-amzn-bedrock-service-tier", tier)

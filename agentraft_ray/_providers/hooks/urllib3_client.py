@@ -88,7 +88,8 @@ class _Call(HttpCall):
         self, method: str, url: str, request: tuple[str, Any, Any], original: Callable[..., Any]
     ) -> None:
         super().__init__(method, url, _as_text(request[2] or {}), request[1])
-        self._request, self._original = request, original
+        self._request = request
+        self._original = original
 
     def change(self, url: str, content: bytes) -> None:
         # The target is an absolute URL only if a proxy receives it.
@@ -120,8 +121,11 @@ class _BotocoreCall(HttpCall):
         self, endpoint: Any, request: Any, operation: Any, context: Any, event: str
     ) -> None:
         super().__init__(request.method, request.url, _as_text(request.headers), request.body)
-        self._endpoint, self._request, self._operation = endpoint, request, operation
-        self._context, self._event = context, event
+        self._endpoint = endpoint
+        self._request = request
+        self._operation = operation
+        self._context = context
+        self._event = event
 
     def model_request(self) -> ModelRequest | None:
         name = self._operation.name

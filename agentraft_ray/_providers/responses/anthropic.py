@@ -21,7 +21,8 @@ __all__ = ["MessageStream", "provider_tools", "read", "usage_of"]
 
 def read(body: Json) -> ModelResponse:
     """Interpret a message."""
-    blocks, usage = body.get("content") or (), body.get("usage")
+    blocks = body.get("content") or ()
+    usage = body.get("usage")
     return ModelResponse(
         "malformed_response" if body.get("content") is None else body.get("stop_reason"),
         "".join([block["text"] for block in blocks if block["type"] == "text"]),

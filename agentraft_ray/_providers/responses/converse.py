@@ -26,17 +26,21 @@ def read(body: Json) -> ModelResponse:
     results = {
         result.get("toolUseId"): result for block in blocks if (result := block.get("toolResult"))
     }
-    calls, tools = [], []
+    calls = []
+    tools = []
     for use in (block["toolUse"] for block in blocks if "toolUse" in block):
-        name, key = use.get("name") or "", use.get("toolUseId")
+        name = use.get("name") or ""
+        key = use.get("toolUseId")
         if use.get("type") == "server_tool_use" or key in results:
             result = results.get(key, {})
             has_failed = result.get("status") == "error"
             tools.append(ProviderTool(name, use.get("input"), result.get("content"), has_failed))
         else:
             calls.append(ToolCall(name, use.get("input")))
-    reason, trace = body.get("stopReason"), body.get("trace")
-    guardrail, usage = guardrail_of(reason, trace), _usage(body)
+    reason = body.get("stopReason")
+    trace = body.get("trace")
+    guardrail = guardrail_of(reason, trace)
+    usage = _usage(body)
     if guardrail and not trace and usage and not usage.input_tokens:
         guardrail = "blocked_input"  # The model was not called.
     return ModelResponse(

@@ -25,7 +25,8 @@ def read(body: Json) -> ModelResponse:
     """Interpret a response. The content is the first candidate's, but all must be complete."""
     candidates = body.get("candidates") or ()
     first = candidates[0] if candidates else {}
-    parts, grounding = _parts(first), first.get("groundingMetadata") or {}
+    parts = _parts(first)
+    grounding = first.get("groundingMetadata") or {}
     feedback = body.get("promptFeedback") or {}
     reason = first_incomplete([_name(candidate.get("finishReason")) for candidate in candidates])
     detail = first.get("finishMessage") or ""
@@ -71,7 +72,8 @@ def _provider_tools(parts: list[Json], grounding: Json) -> Iterator[ProviderTool
         elif result := part.get("toolResponse"):
             yield ProviderTool(_name(result.get("toolType")) or "", given, result.get("response"))
     # `groundingSupports` repeats the model's own text, so it is not a result.
-    queries, chunks = grounding.get("webSearchQueries"), grounding.get("groundingChunks")
+    queries = grounding.get("webSearchQueries")
+    chunks = grounding.get("groundingChunks")
     if queries or chunks:
         yield ProviderTool("search", {"queries": queries}, chunks)
 
@@ -80,7 +82,8 @@ def _usage(body: Json, queries: int) -> ModelUsage | None:
     usage = body.get("usageMetadata")
     if not usage:
         return None
-    model, thoughts = body.get("modelVersion") or "", usage.get("thoughtsTokenCount") or 0
+    model = body.get("modelVersion") or ""
+    thoughts = usage.get("thoughtsTokenCount") or 0
     tier = (_name(usage.get("serviceTier") or usage.get("trafficType")) or "").lower()
     return ModelUsage(
         "gemini",

@@ -79,7 +79,8 @@ def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
     lifetimes = cache.get("cache_write_tokens_details") or {}
     items = body.get("output") or ()
     # The total of xAI and Gemini includes reasoning, which their output count omits.
-    total, written = int(usage.get("total_tokens") or 0), int(usage.get(output_key) or 0)
+    total = int(usage.get("total_tokens") or 0)
+    written = int(usage.get(output_key) or 0)
     read = int(usage.get(input_key) or max(0, total - written))
     return ModelUsage(
         "openai",
@@ -153,7 +154,8 @@ class ChatStream:
             legacy = delta.get("function_call")
             for part in [{"function": legacy}] if legacy else delta.get("tool_calls") or ():
                 kind, key = ("custom", "input") if part.get("custom") else ("function", "arguments")
-                index, piece = part.get("index"), part.get(kind) or {}
+                index = part.get("index")
+                piece = part.get(kind) or {}
                 call = latest.get(index)
                 # Some servers give all calls the same index.
                 if call is None or (piece.get("name") and part.get("id") not in (None, call["id"])):

@@ -59,7 +59,9 @@ def without_reasoning(
         return reply[end.end() :] if end else None
     if (end := _CLOSING.search(reply)) is None:
         return reply
-    before, tag, after = reply[: end.start()], end[0], reply[end.end() :]
+    before = reply[: end.start()]
+    tag = end[0]
+    after = reply[end.end() :]
     is_quoted = (
         tag.replace("/", "") in before
         or (tag in prompt and not before.endswith("\n"))

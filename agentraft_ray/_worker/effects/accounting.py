@@ -110,8 +110,11 @@ class Accounting:
     """
 
     def __init__(self, history: EffectHistory, scope: Scope, call: NewCall | None) -> None:
-        self._history, self._catalog, self._execution = history, history.catalog, history.execution
-        self._scope, self._call = scope, call
+        self._history = history
+        self._catalog = history.catalog
+        self._execution = history.execution
+        self._scope = scope
+        self._call = call
 
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
@@ -128,7 +131,8 @@ class Accounting:
 
         That is not so if the step has made the same call before that effect, and was blocked.
         """
-        call, unaccounted = self._call, await self._unaccounted()
+        call = self._call
+        unaccounted = await self._unaccounted()
         assert call is not None
         ids = {effect.ref.id for effects in unaccounted.values() for effect in effects}
         return any(
@@ -192,7 +196,9 @@ class Accounting:
 
     async def _unaccounted(self) -> dict[KnownEffect, list[StartedEffect]]:
         """Return the effects that nothing accounts for, and the children that may still act."""
-        history, catalog, found = self._history, self._catalog, {}
+        history = self._history
+        catalog = self._catalog
+        found = {}
         for known in history.unrequested(self._scope.path):
             if self._call is None and not known.is_due:
                 continue
@@ -229,7 +235,9 @@ class Accounting:
 
     async def similar(self, call: NewCall) -> list[StartedEffect]:
         """Return the effects that the call may repeat, even if they are accounted for."""
-        history, catalog, found = self._history, self._catalog, []
+        history = self._history
+        catalog = self._catalog
+        found = []
         for known in list(history.known.values()) if call.once_name else history.suspects:
             if known.is_child and history.has_requested(known.id):
                 continue
@@ -251,7 +259,8 @@ class Accounting:
 
     async def _renamed(self, call: NewCall) -> list[StartedEffect]:
         """Return the step's kept effects that the call may repeat under another name."""
-        history, catalog = self._history, self._catalog
+        history = self._history
+        catalog = self._catalog
         return [
             effect
             for known in (history.earlier if call.is_once and catalog.decided.decisions else ())
@@ -262,7 +271,8 @@ class Accounting:
 
     def _may_repeat(self, call: NewCall, known: KnownEffect, effect: StartedEffect) -> bool:
         """Return True if a call needs an answer about an effect that it resembles."""
-        history, record = self._history, effect.record
+        history = self._history
+        record = effect.record
         # The user's permission to skip effects covers neither of these two cases.
         if call.equals(effect) if known.is_child else record.name == call.once_name:
             return not history.is_covered(known)
@@ -293,7 +303,8 @@ class Accounting:
 
     async def _doubtful_keys(self) -> list[StartedEffect]:
         """Return the step's key if one of its undone effects may have used it without a trace."""
-        catalog, step = self._catalog, self._execution.host.ctx.step_name
+        catalog = self._catalog
+        step = self._execution.host.ctx.step_name
         undone_at = [
             decision.at
             for decision in (catalog.decided.decisions if catalog.undone else ())
@@ -322,7 +333,8 @@ class Accounting:
             if effect.action.status == "unknown" and effect.record.kind == "effect":
                 await self._resolve(effect)
                 return True
-        call, parts = self._call and self._call.listed(), await self._parts()
+        call = self._call and self._call.listed()
+        parts = await self._parts()
         question = earlier_effect_question(
             [listed(effect, parts) for effect in effects], call, is_comparison=bool(counterpart)
         )
@@ -346,7 +358,8 @@ class Accounting:
 
     async def _parts(self) -> list[StartedEffect]:
         """Return the effects and keys that may be part of an earlier effect."""
-        history, catalog = self._history, self._catalog
+        history = self._history
+        catalog = self._catalog
         found = await catalog.keys()
         for known in list(history.known.values()):
             if known.outer or (known.is_child and not history.has_requested(known.id)):
@@ -357,7 +370,8 @@ class Accounting:
 
     async def _stop_dropped_children(self) -> None:
         """Stop the children that no step waits for, so that the list of their effects is final."""
-        catalog, execution = self._catalog, self._execution
+        catalog = self._catalog
+        execution = self._execution
         dropped = [known for known in await self._unaccounted() if known.id in catalog.unfinished]
         if dropped:
             stop = partial(
@@ -374,7 +388,9 @@ class Accounting:
 
     async def _resolve(self, effect: StartedEffect) -> None:
         """Wait for the outcome of an effect in flight, or else ask whether it has happened."""
-        execution, ref, details = self._execution, effect.ref, effect.record.details
+        execution = self._execution
+        ref = effect.ref
+        details = effect.record.details
         if ref.lineage == self._catalog.lineage:
             status = await execution.find_effect(FindEffect(ref.key))
             if status.is_running or status.position != ref.position:
@@ -387,7 +403,8 @@ class Accounting:
                 "resolve", -1, details.entities, True, ref.key, ref.lineage, b"", details.name
             )
             await execution.recorder.lease(release)
-        ctx, content = execution.host.ctx, effect.record.execution
+        ctx = execution.host.ctx
+        content = effect.record.execution
         answer = EffectAnswer("happened" if is_performed else "absent", ref, content=content)
         decision = as_decision(answer, ctx.run_id, 0, ctx.step_name, time.time())
         await self._history.refresh(decisions=(decision,))
@@ -395,7 +412,8 @@ class Accounting:
 
 async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffect) -> bool:
     """Return a human's answer about an unknown outcome. Suspend the step until there is one."""
-    ref, record = effect.ref, effect.record
+    ref = effect.ref
+    record = effect.record
     status = effect.answered(history.catalog.answers_about(ref)).action.status
     if status != "unknown":
         return status == "succeeded"

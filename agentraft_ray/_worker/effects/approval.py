@@ -31,7 +31,9 @@ class CallApproval:
     def __init__(
         self, call: StepCall, effect: EffectSpec, gate: Gate, entities: tuple[bytes, ...]
     ) -> None:
-        self._call, self._effect, self._gate = call, effect, gate
+        self._call = call
+        self._effect = effect
+        self._gate = gate
         name = call.spec.name if effect.declared is None else effect.declared.name
         self._action = ActionKey(name, entities, effect.key + call.spec.arguments)
 
@@ -40,7 +42,9 @@ class CallApproval:
 
         An automatic retry receives the refusal again. Any other run of the step asks again.
         """
-        gate, call, declared = self._gate, self._call, self._effect.declared
+        gate = self._gate
+        call = self._call
+        declared = self._effect.declared
         if not (gate.asked or gate.refusals):
             return None
         rules = () if declared is None else declared.guard.rule_names(declared.name)
@@ -61,7 +65,8 @@ class CallApproval:
         """Return True if an earlier refusal covers the call, and no human has approved it."""
         if self._earlier() is None:
             return False
-        gate, rules = self._gate, (*(check.rules if check else ()), _NO_RULE)
+        gate = self._gate
+        rules = (*(check.rules if check else ()), _NO_RULE)
         return gate.approved.isdisjoint(self.question_id(rule, position) for rule in rules) and (
             gate.approved_tools.isdisjoint(
                 (outer, self._action.name) for outer in self._call.scope.ancestors
@@ -76,7 +81,8 @@ class CallApproval:
 
     async def ask(self, position: int, rule: str = _NO_RULE, reason: str = "") -> bool:
         """Return True if a human approves the call. Suspend the step until there is an answer."""
-        execution, question_id = self._call.execution, self.question_id(rule, position)
+        execution = self._call.execution
+        question_id = self.question_id(rule, position)
         text = f"May {self._action.name} run with {as_json(self._effect.arguments)}?"
         if rule:
             text += f" The rule {rule} could not decide. {reason[:MAX_HINT_CHARS]}".rstrip()
@@ -95,7 +101,8 @@ class CallApproval:
         return next((it.decision for it in refusals if self._is_covered(it)), None)
 
     def _is_covered(self, refusal: RefusedAction) -> bool:
-        refused, own = refusal.decision.action, self._action
+        refused = refusal.decision.action
+        own = self._action
         if refused is None or refused.name != own.name:
             return False
         if refused.call == own.call or not {*refused.entities}.isdisjoint(own.entities):

@@ -139,7 +139,8 @@ def _fields_of(value: Any) -> tuple[dict[str, Any], dict[str, Any]] | None:
         declared = {field.name: field for field in dataclasses.fields(value)}
         values = {name: getattr(value, name) for name in declared}
     elif hasattr(value, "model_fields_set"):
-        declared, values = type(value).model_fields, dict(value)
+        declared = type(value).model_fields
+        values = dict(value)
     else:
         return None
     return values, {

@@ -111,7 +111,8 @@ class EffectCatalog:
     async def _load(self, position: int) -> list[StartedEffect]:
         execution = self._execution
         record = await execution.read(position)
-        step, run_id = execution.step_name(record.step), execution.host.ctx.run_id
+        step = execution.step_name(record.step)
+        run_id = execution.host.ctx.run_id
         own = StartedEffect.of(record, EffectRef(self.lineage, record.id, step, run_id, position))
         if record.kind != "run":
             return [own]

@@ -71,8 +71,11 @@ class ChildCall(StepCall):
         siblings: Siblings,
     ) -> None:
         super().__init__(*arguments)
-        self._child, self._pipeline, self._expected = child, child.pipeline, child.expected
-        self._history, self._gate = history, gate
+        self._child = child
+        self._pipeline = child.pipeline
+        self._expected = child.expected
+        self._history = history
+        self._gate = gate
         self._own_id = self.spec.name
         self._siblings = siblings
         self._replaces = False  # whether `id` belongs to a child with another task or pipeline
@@ -90,7 +93,8 @@ class ChildCall(StepCall):
             self._siblings.ended.add(self._child.info.name)
         if self._expected is None:
             return output
-        subject, declared = f"the output of pipeline {self._pipeline.name!r}", self.spec.output_type
+        subject = f"the output of pipeline {self._pipeline.name!r}"
+        declared = self.spec.output_type
         is_converted = declared is not None and bool(declared.validating_code)
         return self._expected.validate(output, subject, "typed" if is_converted else "new")
 
@@ -100,7 +104,8 @@ class ChildCall(StepCall):
 
     async def _perform_or_stop(self) -> CallOutcome:
         """Stop the child if step code cancels the call. A crash or suspension leaves it running."""
-        execution, history = self.execution, self._history
+        execution = self.execution
+        history = self._history
         history.open_children[self.scope] = asyncio.current_task()
         try:
             return await self._perform()
@@ -137,7 +142,8 @@ class ChildCall(StepCall):
 
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome of a failed child, with a message that names it."""
-        outcome, name = super().failed(error), self._child.info.name
+        outcome = super().failed(error)
+        name = self._child.info.name
         if outcome.error and isinstance(error, OutputUndecided) and "is_exhausted" in error.fields:
             fields = {**outcome.error.fields, "is_exhausted": True}
             return outcome._replace(error=replace(outcome.error, fields=fields))
@@ -161,7 +167,8 @@ class ChildCall(StepCall):
         return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)
 
     def _revision(self, earlier: CallRecorded) -> Revision:
-        known, in_fork = self._history.known[earlier.id], bool(self.ctx.keys_of)
+        known = self._history.known[earlier.id]
+        in_fork = bool(self.ctx.keys_of)
         revision = self._child.revision(earlier, known, in_fork=in_fork, replaces=self._replaces)
         if not (undone := self._newly_undone(earlier)):
             return revision
@@ -183,12 +190,14 @@ class ChildCall(StepCall):
         """Return True if this attempt has created the child, which a deployment then continues."""
         if self._history.known[earlier.id].rerun or self._newly_undone(earlier):
             return False
-        old, new = earlier.child or self._child.info, self._child.info
+        old = earlier.child or self._child.info
+        new = self._child.info
         is_open = earlier.stage == "began" and earlier.path == self.scope.path
         return is_open and (old.parent, old.attempt) == (new.parent, new.attempt)
 
     async def _perform(self) -> CallOutcome:
-        execution, ctx = self.execution, self.ctx
+        execution = self.execution
+        ctx = self.ctx
         status, mode = await self._start()
         if status.position >= 0:
             record = await execution.read(status.position)
@@ -222,14 +231,16 @@ class ChildCall(StepCall):
         """Return the resource and limit of the shared budget that has stopped the child."""
         if result.error_kind != BudgetExhausted.__name__:
             return None
-        resource, own = result.error_fields["resource"], self._child.replay.budget
+        resource = result.error_fields["resource"]
+        own = self._child.replay.budget
         # The child's limit is only the remainder of this run's limit.
         limit = getattr(own[0], resource, None) if own else None
         return resource, result.error_fields["limit"] if limit is None else limit
 
     async def _start(self) -> tuple[ChildStatus, ChildMode]:
         """Record the start of the child, or of its fork if it must run again."""
-        execution, history = self.execution, self._history
+        execution = self.execution
+        history = self._history
         await history.ledger()
         while True:
             earlier = await self._identify()
@@ -263,7 +274,9 @@ class ChildCall(StepCall):
 
         Another version or a removed step may have made that record.
         """
-        history, path, ctx = self._history, self.scope.path, self.ctx
+        history = self._history
+        path = self.scope.path
+        ctx = self.ctx
         while True:
             own = child_record_id(self._own_id)
             if not await self._is_replaced(own) and history.ids.reserve(own, path):
@@ -277,7 +290,8 @@ class ChildCall(StepCall):
         if self.id not in history.known and (
             predecessor := await self._siblings.take_predecessor(self._child.info, self.scope)
         ):
-            self.id, self._replaces = predecessor.id, True
+            self.id = predecessor.id
+            self._replaces = True
             self.execution.forget(history.known[self.id].path)
         history.note_request(self.id, path)
         known = history.known.get(self.id)
@@ -293,7 +307,8 @@ class ChildCall(StepCall):
 
     async def _account_for_earlier_effects(self) -> None:
         """Ask a human before a child with a new task could repeat an effect."""
-        history, scope = self._history, self.scope
+        history = self._history
+        scope = self.scope
         name = f"a child run of {self._pipeline.name!r}"
         await history.await_stops()
         await history.refresh_if_stale()
@@ -338,7 +353,9 @@ class ChildCall(StepCall):
 
         The fork is created first, so that the parent's log always leads to the child's effects.
         """
-        execution, ctx, info = self.execution, self.ctx, self._new_info(earlier)
+        execution = self.execution
+        ctx = self.ctx
+        info = self._new_info(earlier)
         query = StartChild(self.event("began"), is_query=True)
         status: ChildStatus = await execution.request(query)
         if status.is_taken:
@@ -404,7 +421,8 @@ class ChildCall(StepCall):
 
     async def _run_child(self, status: ChildStatus, mode: ChildMode) -> RunResult:
         """Return the child's result and report its cost, or suspend the step if the child waits."""
-        execution, run_id = self.execution, self.spec.name
+        execution = self.execution
+        run_id = self.spec.name
         replaced = await self._history.replaced_children(self.id, self._pipeline.name)
         if self.details and self.details.child and not self.details.child.generation:
             others = await self._siblings.taken_by_others(self._child.info)
@@ -441,12 +459,14 @@ class ChildCall(StepCall):
             # If this step is stopped too, the request never returns.
             await execution.sleep(POLL_S)
             status: ChildStatus = await execution.request(StartChild(self.event("began")))
-            request, mode = dataclasses.replace(request, position=status.index), "resume"
+            request = dataclasses.replace(request, position=status.index)
+            mode = "resume"
         return result
 
     async def _adopt_answers(self, result: RunResult) -> None:
         """Record the child's answers about effects that this run or another child may reuse."""
-        adopted, undone = [], []
+        adopted = []
+        undone = []
         for decision in result.totals.effect_decisions:
             answer = decision.effect
             assert answer is not None

@@ -91,7 +91,9 @@ class ChildSpec:
 
     def feedback(self, earlier: CallRecorded | None) -> Feedback:
         """Return the feedback for the child, given its latest record."""
-        blame, rejection, hint = self.replay.blamed_child, self.replay.feedback, self.hint
+        blame = self.replay.blamed_child
+        rejection = self.replay.feedback
+        hint = self.hint
         if earlier and blame:
             if blame.child != self.info.name:
                 return Feedback()
@@ -116,7 +118,8 @@ class ChildSpec:
 
         `replaces` means that the record belongs to a call with another task or pipeline.
         """
-        old, feedback = earlier.child, self.feedback(earlier)
+        old = earlier.child
+        feedback = self.feedback(earlier)
         if self.replay.checks_children and not replaces:
             return Revision(
                 origin=earlier.name,

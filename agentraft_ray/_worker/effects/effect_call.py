@@ -83,7 +83,9 @@ class EffectCall(StepCall):
         self, *arguments: Any, effect: EffectSpec, history: EffectHistory, gate: Gate
     ) -> None:
         super().__init__(*arguments)
-        self._effect, self._history, self._gate = effect, history, gate
+        self._effect = effect
+        self._history = history
+        self._gate = gate
         self._outer = self.scope.enclosing_effect()
         self._lease = EntityLease(self.execution, self.scope, effect, next(gate.lease_numbers))
         self._approval = approval = CallApproval(self, effect, gate, self._lease.entities)
@@ -98,7 +100,8 @@ class EffectCall(StepCall):
 
     async def produce(self) -> CallOutcome:
         """Perform this effect, or deliver its outcome if any run of the lineage has one."""
-        entities, blocked = self._lease.entities, self._gate.blocked
+        entities = self._lease.entities
+        blocked = self._gate.blocked
         if (entities or blocked) and self.details is not None:
             self.details = replace(self.details, entities=entities, blocked_before=blocked)
         return await self.bridge.on_host(self._perform())
@@ -192,13 +195,15 @@ class EffectCall(StepCall):
 
     async def _enter(self) -> LedgerView:
         """Copy the lineage's effects, identify the call among them, and wait for its turn."""
-        history, scope = self._history, self.scope
+        history = self._history
+        scope = self.scope
         ledger = await history.ledger()
         if ledger is not self._ledger or len(history.catalog.undone) != self._undone:
             if self._ledger is not None:  # Another run has acted, and may have taken the ordinal.
                 self._gate.leave(scope)
                 history.ids.release(scope.path)
-            self._ledger, self._undone = ledger, len(history.catalog.undone)
+            self._ledger = ledger
+            self._undone = len(history.catalog.undone)
             self._identify(await history.assign(scope, self._effect, is_nested=bool(self._outer)))
             if self._effect.kind == "named" and history.catalog.decided.decisions:
                 status = await self.execution.find_effect(FindEffect(self._changed_id))
@@ -210,7 +215,8 @@ class EffectCall(StepCall):
 
     def _identify(self, effect_id: bytes) -> None:
         """Set the id of the call. Each further effect under a name has its own idempotency key."""
-        self.id, effect = effect_id, self._effect
+        self.id = effect_id
+        effect = self._effect
         self._lease.identify(effect_id)
         if effect.is_keyed and effect_id != effect.key:
             key = idempotency_key(self._history.catalog.lineage, f"effect {effect_id.hex()}", 1)
@@ -231,7 +237,8 @@ class EffectCall(StepCall):
         Raises:
             CallFailed: The present work of the run uses that name with other arguments.
         """
-        history, name = self._history, self.spec.name
+        history = self._history
+        name = self.spec.name
         if record is None or record.arguments == self.spec.arguments:
             history.note_request(self.id, self.scope.path)
             return True
@@ -285,7 +292,8 @@ class EffectCall(StepCall):
 
     async def _reuse(self, record: CallRecorded) -> CallOutcome:
         """Deliver a recorded outcome, which is a repeat if another call or step has received it."""
-        history, outcome = self._history, self.adopt(record)
+        history = self._history
+        outcome = self.adopt(record)
         history.note_replay(self.scope.path)
         self.execution.pin_open_calls()
         if self._effect.kind == "named" or record.error is not None:
@@ -315,7 +323,8 @@ class EffectCall(StepCall):
         )
 
     def _as_new_call(self) -> NewCall:
-        effect, spec = self._effect, self.spec
+        effect = self._effect
+        spec = self.spec
         is_once = effect.kind == "named"
         once_name = spec.name if is_once and self.id != effect.key else ""
         return NewCall(
@@ -338,7 +347,8 @@ class EffectCall(StepCall):
 
     async def _receive(self, same: EffectRef) -> CallOutcome:
         """Deliver the result of another call. The trace shows the arguments that were used."""
-        execution, history = self.execution, self._history
+        execution = self.execution
+        history = self._history
         position = -1
         if same.lineage == history.catalog.lineage:
             position = (await execution.find_effect(FindEffect(same.key))).position
@@ -364,7 +374,8 @@ class EffectCall(StepCall):
 
     async def _has_happened(self, record: CallRecorded, position: int) -> bool:
         """Ask a human about an unknown outcome, and release the entities that it holds."""
-        history, ctx = self._history, self.ctx
+        history = self._history
+        ctx = self.ctx
         ref = EffectRef(history.catalog.lineage, self.id, ctx.step_name, ctx.run_id, position)
         is_performed = await has_happened(history, self.scope, StartedEffect.of(record, ref))
         await self._lease.end("resolve")
@@ -379,7 +390,8 @@ class EffectCall(StepCall):
 
     async def _confirm(self, position: int) -> CallOutcome:
         """Deliver the result of an effect that a human has confirmed."""
-        history, outcome = self._history, await self._entered_result(position)
+        history = self._history
+        outcome = await self._entered_result(position)
         # The calls inside the effect will not be repeated, so they cannot release anything.
         for inner in history.unknown_inside(self.id):
             await self._lease.resolve_other(await self.execution.read(inner.position))
@@ -446,9 +458,13 @@ class EffectCall(StepCall):
         self, ledger: LedgerView, position: int, check: GuardCheck | None, *, is_resumed: bool
     ) -> CallOutcome | None:
         """Record the start, run the function and record the end. Return None if it did not run."""
-        execution, history, lease, scope = self.execution, self._history, self._lease, self.scope
+        execution = self.execution
+        history = self._history
+        lease = self._lease
+        scope = self.scope
         self.details = details = self.details and replace(self.details, error="")
-        self._writes, disproves = None, position >= 0 and not is_resumed
+        self._writes = None
+        disproves = position >= 0 and not is_resumed
         began = self.event("began", check=check, disproves=disproves)
         if not await execution.write(StartEffect(began, position)):
             await lease.end("leave")

@@ -25,7 +25,8 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 _log = logging.getLogger("agentraft_ray")
 
 # A step that has waited this long for one running effect is suspended, and tries again later.
-_MAX_WAIT_S, _RETRY_S = 300.0, 30.0
+_MAX_WAIT_S = 300.0
+_RETRY_S = 30.0
 
 
 class EntityLease:
@@ -38,10 +39,12 @@ class EntityLease:
     """
 
     def __init__(self, execution: Execution, scope: Scope, effect: EffectSpec, number: int) -> None:
-        self._execution, self._scope = execution, scope
+        self._execution = execution
+        self._scope = scope
         self._may_hold = False
         self._acquiring: asyncio.Task[LeaseReply] | None = None
-        declared, ctx = effect.declared, execution.host.ctx
+        declared = effect.declared
+        ctx = execution.host.ctx
         self.keys: tuple[bytes, ...] = ()
         self.entities: tuple[bytes, ...] = ()
         self.is_named = False
@@ -55,8 +58,10 @@ class EntityLease:
             else:
                 self.entities = keys if is_named else ()
                 if is_leased:
-                    self.keys, self.is_named = keys, is_named
-        name, lineage = "" if declared is None else declared.name, ctx.keys_of or ctx.run_id
+                    self.keys = keys
+                    self.is_named = is_named
+        name = "" if declared is None else declared.name
+        lineage = ctx.keys_of or ctx.run_id
         self._request = LeaseRequest(
             "acquire", number, self.keys, self.is_named, b"", lineage, scope.path, name
         )
@@ -73,7 +78,8 @@ class EntityLease:
         """
         if not self.keys:
             return LeaseReply(True, is_unchanged=True)
-        request, held_earlier = replace(self._request, is_retry=is_retry), self._may_hold
+        request = replace(self._request, is_retry=is_retry)
+        held_earlier = self._may_hold
         self._may_hold = True
         reply = await self._acquire(request)
         if not reply.is_granted and reply.is_busy:
@@ -114,18 +120,22 @@ class EntityLease:
         return await asyncio.shield(self._acquiring)
 
     async def _queue(self, request: LeaseRequest) -> LeaseReply:
-        host, awaited, since = self._execution.host, None, 0.0
+        host = self._execution.host
+        awaited = None
+        since = 0.0
         with self._execution.clock_stopped(), host.slots_lent():
             while (reply := await self._acquire(request)).is_busy:
                 if awaited is None or reply.holder != awaited:
-                    awaited, since = reply.holder, host.loop.time()
+                    awaited = reply.holder
+                    since = host.loop.time()
                 elif host.loop.time() - since >= _MAX_WAIT_S:
                     await self._stop_waiting(awaited)
         return reply
 
     async def wait_for_unknown(self, holder: Holder) -> None:
         """Suspend the step, or ask a human if the unknown effect is in the run's own lineage."""
-        execution, name = self._execution, self._request.name
+        execution = self._execution
+        name = self._request.name
         if holder.lineage != self._request.lineage:
             message = (
                 f"{name} waits until the unknown outcome of {holder.name} in run {holder.run_id} "

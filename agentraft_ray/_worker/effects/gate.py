@@ -74,7 +74,8 @@ class Gate:
 
     async def count_block(self, event: CallEvent) -> None:
         """Count a blocked or refused call, and fail the step if it exceeds `max_step_blocks`."""
-        execution, limit = self._execution, self._execution.limits.max_step_blocks
+        execution = self._execution
+        limit = self._execution.limits.max_step_blocks
         if next(self._blocks) <= limit:
             return
         assert event.check is not None

@@ -84,7 +84,8 @@ class EffectHistory:
         self._refreshing = asyncio.Lock()
         self._children: dict[bytes, _Child] = {}
         self._has_diverged = False  # whether the step has left out a child of its journal
-        self._entering, self._describing = asyncio.Lock(), asyncio.Lock()
+        self._entering = asyncio.Lock()
+        self._describing = asyncio.Lock()
         self.has_feedback = replay.feedback is not None
         self._update(replay.effects)
 
@@ -183,7 +184,8 @@ class EffectHistory:
 
         A call of `ctx.once` is noted later, because its arguments may have changed.
         """
-        ids, path = self.ids, scope.path
+        ids = self.ids
+        path = scope.path
         if len(scope.ancestors) > 1:
             ids.release_retried(scope, self.execution.failed_paths)
 
@@ -281,7 +283,8 @@ class EffectHistory:
 
     def is_covered(self, effect: KnownEffect) -> bool:
         """Return True if the outcome of an effect around `effect` stands for it."""
-        outer, seen = effect.outer, {b""}
+        outer = effect.outer
+        seen = {b""}
         while outer not in seen:
             if outer in self._succeeded or (outer in self._requested and outer not in self.started):
                 return True
@@ -383,7 +386,8 @@ class EffectHistory:
     async def _child(self, effect: KnownEffect) -> _Child:
         async with self._describing:
             if effect.id not in self._children:
-                record, result = await self.execution.read(effect.position), None
+                record = await self.execution.read(effect.position)
+                result = None
                 with contextlib.suppress(RunNotFound, RunExpired):
                     result = await self.execution.recorder.children.result(record.name)
                 self._children[effect.id] = _Child(
@@ -398,7 +402,8 @@ class EffectHistory:
 
     def unknown_inside(self, outer: bytes) -> list[KnownEffect]:
         """Return the effects inside an effect that have no result and are not running."""
-        found, outers = [], [outer]
+        found = []
+        outers = [outer]
         for parent in outers:
             inner = [it for it in self.known.values() if it.outer == parent and it.id not in outers]
             outers += [effect.id for effect in inner]

@@ -58,7 +58,8 @@ class EffectIds:
     def update(self, effects: Iterable[KnownEffect], undone: Container[bytes]) -> None:
         """Replace the effects that have started before, and the ids of the undone effects."""
         self._undone = undone
-        self._journaled, self._earlier = {}, {}
+        self._journaled = {}
+        self._earlier = {}
         for effect in effects:
             if effect.path:
                 self._journaled[effect.path] = effect.id
@@ -78,7 +79,8 @@ class EffectIds:
 
     def find(self, effect: EffectSpec, scope: Scope, *, is_nested: bool) -> bytes:
         """Return the id for a call. The key of a nested effect already covers its place."""
-        key, step = effect.key, b"" if is_nested else self._step
+        key = effect.key
+        step = b"" if is_nested else self._step
         if effect.kind != "repeatable":
             return current_id(key, self._undone)
         if (found := self.earlier(key, scope.path)) is not None:

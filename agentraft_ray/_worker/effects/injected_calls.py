@@ -28,7 +28,8 @@ class FollowedEffect(EffectCall):
         self._extra = extra
 
     async def result(self) -> Any:
-        output, (spec, effect) = await super().result(), self._extra
+        output = await super().result()
+        spec, effect = self._extra
         shared = self.execution, self.bridge, self.scope.ancestors[0].child(effect.key)
         with suppress(CallFailed):
             await EffectCall(

@@ -57,9 +57,13 @@ class RuleCheck:
         self, call: StepCall, effect: EffectSpec, gate: Gate, approval: CallApproval
     ) -> None:
         assert effect.declared is not None
-        self._call, self._execution, self._gate = call, call.execution, gate
-        self._guard, self._tool = effect.declared.guard, effect.declared.name
-        self._arguments, self._approval = effect.arguments, approval
+        self._call = call
+        self._execution = call.execution
+        self._gate = gate
+        self._guard = effect.declared.guard
+        self._tool = effect.declared.name
+        self._arguments = effect.arguments
+        self._approval = approval
         self._unchecked = GuardCheck(
             call.public_name, self._guard.rule_names(self._tool), is_shadow=self._guard.shadow
         )
@@ -75,7 +79,8 @@ class RuleCheck:
         The rules would see the changes that the effect itself has made. They still run if another
         effect has used the entities since.
         """
-        call, interceptor = self._call, self._execution.interceptor
+        call = self._call
+        interceptor = self._execution.interceptor
         if resumed is not None and resumed.check is not None and lease.is_unchanged:
             return replace(resumed.check, is_copy=True)
         if not self._unchecked.rules:
@@ -89,7 +94,8 @@ class RuleCheck:
         # A verifier sees the call as a step with the name of the tool.
         own_names = (None, call.ctx.step_name, self._tool)
         self._blaming = [verdict for verdict in verdicts if verdict.blame not in own_names]
-        recorded, self._undecided = [], None
+        recorded = []
+        self._undecided = None
         for verdict in verdicts:
             recorded.append(own := self._recorded(verdict, position))
             is_first_doubt = own.outcome == "abstain" and self._undecided is None
@@ -117,7 +123,8 @@ class RuleCheck:
             )
 
     async def _run_rules(self, ledger: LedgerView) -> list[RuleVerdict]:
-        execution, ctx = self._execution, self._execution.host.ctx
+        execution = self._execution
+        ctx = self._execution.host.ctx
         call = TracedCall(kind="effect", name=self._tool, arguments=self._arguments)
         limit_s = execution.limits.verifier_timeout_s
         if not self._guard.needs_trace(self._tool):
@@ -167,11 +174,9 @@ class RuleCheck:
 
     async def _recorded_read(self, read: Read, bridge: Bridge) -> Any:
         """Run and record a lookup that a guard's rule makes. It is never replayed."""
-        execution, name, began = (
-            self._execution,
-            plain_text(read.name, _MAX_NAME_CHARS),
-            time.perf_counter(),
-        )
+        execution = self._execution
+        name = plain_text(read.name, _MAX_NAME_CHARS)
+        began = time.perf_counter()
         details = CallDetails(
             "tool",
             name,

@@ -176,7 +176,8 @@ def _install_hooks() -> set[str]:
     """Wrap the methods of the imported libraries, and return the names of the other libraries."""
     with _lock:
         for package in filter(sys.modules.__contains__, _HOOKS.keys() - _hooked):
-            module, hooks = sys.modules.get(package), _HOOKS[package]
+            module = sys.modules.get(package)
+            hooks = _HOOKS[package]
             if all(hasattr(getattr(module, name, None), method) for name, method, _ in hooks):
                 for name, method, wrap in hooks:
                     owner = getattr(module, name)

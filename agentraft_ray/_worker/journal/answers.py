@@ -94,7 +94,8 @@ class HumanAnswer(str):  # noqa: SLOT000 - a subclass of str cannot store slots
     def to(cls, question: str, key: str, text: str) -> HumanAnswer:
         """Return the answer `text` to the question that `key` identifies."""
         answer = cls(text)
-        answer._question, answer._key = abbreviated(question, _MAX_QUOTED_CHARS), key
+        answer._question = abbreviated(question, _MAX_QUOTED_CHARS)
+        answer._key = key
         return answer
 
     def part(self, text: str) -> HumanAnswer:

@@ -166,7 +166,8 @@ class StepCall:
 
     async def result(self) -> Any:
         """Return the call's result, replaying it if it is recorded. May raise CallFailed."""
-        execution, scope = self.execution, self.scope
+        execution = self.execution
+        scope = self.scope
         outermost = next(filter(self._finished.__contains__, reversed(scope.ancestors)), scope)
         siblings = self._finished.setdefault(outermost, {})
         try:
@@ -190,7 +191,8 @@ class StepCall:
 
         Return the outcome once all earlier outcomes have been delivered to step code.
         """
-        spec, backoff = self.spec, Backoff()
+        spec = self.spec
+        backoff = Backoff()
         if self.execution.is_budget_spent:
             await self.bridge.on_host(self.execution.budget.check())
         while True:
@@ -255,7 +257,9 @@ class StepCall:
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
-        spec, interceptor, substitute = self.spec, self.execution.interceptor, None
+        spec = self.spec
+        interceptor = self.execution.interceptor
+        substitute = None
         self.scope.restart()
         try:
             with assigned(current_scope, self.scope), self.execution.running(self.scope):
@@ -269,7 +273,8 @@ class StepCall:
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
-            output, outcome = None, self.failed(revealed(error))
+            output = None
+            outcome = self.failed(revealed(error))
         if substitute is None or outcome.error is not None:
             self._describe(output, outcome)
         else:
@@ -292,7 +297,8 @@ class StepCall:
 
     def encode(self, output: Any, source: Source = "new") -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
-        declared, limit = self.spec.output_type, self.execution.limits.max_payload_bytes
+        declared = self.spec.output_type
+        limit = self.execution.limits.max_payload_bytes
         data = encode_output(output) if declared is None else declared.encode(output, source)
         if len(data) > limit:
             raise PayloadTooLarge(
@@ -312,7 +318,8 @@ class StepCall:
 
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception of the function."""
-        name, outage = self.spec.name, self.outage_in(error)
+        name = self.spec.name
+        outage = self.outage_in(error)
         if isinstance(error, CallRejected | ActionBlocked):
             info = ErrorInfo(type(error).__name__, str(error), error.fields)
         else:
@@ -351,7 +358,8 @@ class StepCall:
         trace = self.spec.trace
         if trace is None or self.details is None:
             return
-        view, text = None, ""
+        view = None
+        text = ""
         if outcome.cause is not None:
             report = (
                 outcome.cause.text()
@@ -373,21 +381,20 @@ class StepCall:
         self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
 
     async def _produced(self) -> CallOutcome:
-        execution, trace = self.execution, self.spec.trace
+        execution = self.execution
+        trace = self.spec.trace
         if trace is not None:
             arguments = encode_arguments(trace.arguments(), execution.limits)
             key = execution.digest_key if trace.received else b""
-            self.details, self.scope.cost = (
-                CallDetails(
-                    trace.kind,
-                    trace.name,
-                    arguments,
-                    sample=self.ctx.sample,
-                    digests=trace.digests(key),
-                    digest_key=key,
-                ),
-                FREE,
+            self.details = CallDetails(
+                trace.kind,
+                trace.name,
+                arguments,
+                sample=self.ctx.sample,
+                digests=trace.digests(key),
+                digest_key=key,
             )
+            self.scope.cost = FREE
             if trace.kind == "model":
                 self.scope.mark_generated()
         try:
@@ -442,7 +449,9 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
 
     A verifier fault is retried a few times, and never counts as a pass.
     """
-    spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
+    spec = call.spec
+    ctx = call.execution.host.ctx
+    limits = call.execution.limits
     assert spec.output_type is not None
     try:
         output = spec.output_type.decode(data, is_new=True)
@@ -474,7 +483,8 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         if verdict.kind is not VerdictKind.FAULT:
             break
     if verdict.kind is VerdictKind.REJECT and verdict.blame not in (None, spec.name):
-        hint, error_type = verdict.hint or "", verdict.error_type
+        hint = verdict.hint or ""
+        error_type = verdict.error_type
         raise OutputRejected(
             verdict.reasoning, hint=hint, blame=verdict.blame, error_type=error_type
         )

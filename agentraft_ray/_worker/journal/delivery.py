@@ -176,7 +176,8 @@ class DeliveryOrder:
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._idle_s = None, 0.0
+        self._timer = None
+        self._idle_s = 0.0
 
     def _tick(self) -> None:
         self._timer = None

@@ -65,7 +65,8 @@ _SUSPEND_DELAY_S = 0.02
 _BUSY_IDLE_FACTOR = 15
 _SLOW_WRITE_S = 0.5  # A longer write is waiting for the store.
 _MAX_REQUESTS = 1_000  # in one message
-_FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
+_FIRST_BACKOFF_S = 0.05
+_MAX_BACKOFF_S = 5.0
 
 
 class Recorder(Protocol):
@@ -165,7 +166,8 @@ def _plan_replay(entries: tuple[ReplayEntry, ...]) -> tuple[dict[bytes, ReplayEn
     run again. Its cancellation is then obsolete, and that outcome has its place in the order.
     """
     by_path = {entry.path: entry for entry in entries}
-    obsolete, unordered = set(), set()
+    obsolete = set()
+    unordered = set()
     for entry in entries:
         for outer in by_path.keys() & enclosing_paths(entry.path):
             if by_path[outer].is_inherited and not entry.is_inherited:
@@ -329,7 +331,8 @@ class Execution:
         `is_outdated`.
         """
         path = scope.path
-        entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
+        entry = self._entries.pop(path)
+        cancellation = DeferredCancellation(lambda: self.is_closed)
         lapsed_before_s = self._lapsed_s
         with self._order.requested(path):
             record = await cancellation.repeat(lambda: self.read(entry.position))
@@ -461,7 +464,8 @@ class Execution:
             self.host.detach(self._warn(entry))
 
     async def _warn(self, entry: ReplayEntry) -> None:
-        record, ctx = await self.read(entry.position), self.host.ctx
+        record = await self.read(entry.position)
+        ctx = self.host.ctx
         _log.warning(
             "run %s: step %r did not repeat its recorded call %r, so this replay is not exact. "
             "Step code must make the same calls with the same arguments each time. Use ctx.now() "
@@ -513,10 +517,8 @@ class Execution:
         received the outcome. If the attempt is over, this returns only inside a running effect, so
         that the effect can finish.
         """
-        cancellation, event = (
-            DeferredCancellation(lambda: self.is_closed),
-            _as_outcome(scope, event),
-        )
+        cancellation = DeferredCancellation(lambda: self.is_closed)
+        event = _as_outcome(scope, event)
         request = event if as_request is None else as_request(event)
         reply = await self._write_despite(cancellation, request, is_delivered=event.is_delivered)
         cancellation.pass_on()
@@ -588,7 +590,9 @@ class Execution:
         """
         try:
             while self._queue:
-                batch, requests, for_budget = list[_Write](), list[JournalRequest](), None
+                batch = list[_Write]()
+                requests = list[JournalRequest]()
+                for_budget = None
                 while self._queue and for_budget is None and len(batch) < _MAX_REQUESTS:
                     if not isinstance(request := self._queue[0].request, BudgetRequest):
                         requests.append(request)
@@ -758,10 +762,8 @@ class Execution:
                 described(error),
                 extra={"run_id": ctx.run_id},
             )
-        backoff.waited_s, backoff.next_s = (
-            waited_s + delay_s,
-            min(2 * backoff.next_s, _MAX_BACKOFF_S),
-        )
+        backoff.waited_s = waited_s + delay_s
+        backoff.next_s = min(2 * backoff.next_s, _MAX_BACKOFF_S)
         with self._owner.clock_stopped():
             await self.sleep(delay_s)
 
@@ -975,7 +977,8 @@ class Execution:
         if self._writer is not None:
             self._consider_suspending()
             return
-        self._suspended, pauses = tuple(self._paused), list(self._paused.values())
+        self._suspended = tuple(self._paused)
+        pauses = list(self._paused.values())
         waits = [pause for pause in pauses if pause.error is None]
         due = min(
             (pause.children_due for pause in waits if pause.children_due is not None), default=None

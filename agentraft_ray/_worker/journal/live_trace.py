@@ -68,16 +68,19 @@ class LiveTrace:
             if entry.position in records:
                 kept.append(entry)
             else:
-                entry.removed, self.is_flat = version, False
+                entry.removed = version
+                self.is_flat = False
                 self.size -= entry.size
         self._current += reversed(kept)
-        known, self.version = self.version, version
+        known = self.version
+        self.version = version
         for position, record in records.items():
             if position >= known:
                 self._add(position, record)
 
     def _add(self, position: int, record: CallRecorded) -> None:
-        details, first = record.details, self._effects.get(record.id)
+        details = record.details
+        first = self._effects.get(record.id)
         assert details is not None
         is_known = first is not None and first.removed > self.version
         size = 1 if details.actions is None else len(calls_of(record, 0, is_repeat=False))
@@ -107,7 +110,8 @@ class LiveTrace:
 
     def candidates(self, query: CallQuery) -> Iterable[_Entry]:
         """Return the entries that may match a query's most selective argument, latest first."""
-        index, name = self._index, query.name
+        index = self._index
+        name = query.name
         choices = [[index.get((name,), [])]]
         for parameter, value in query.arguments.items():
             digests = {comparison_digest(key, value) for key in self._keys}
@@ -124,7 +128,9 @@ class TraceView(IndexedCalls):
 
     def __init__(self, trace: LiveTrace) -> None:
         self._trace = trace
-        self._version, self._size, self._is_flat = trace.version, trace.size, trace.is_flat
+        self._version = trace.version
+        self._size = trace.size
+        self._is_flat = trace.is_flat
         self._decoded: dict[int, list[TracedCall]] = {}
 
     def __len__(self) -> int:

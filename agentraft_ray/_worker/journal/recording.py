@@ -239,7 +239,8 @@ def encode_view(view: Any, output: bytes) -> Payload | None:
     done = 0
     parts = [data] if data in output else _long_texts(view, 0)
     for _, part in zip(range(_MAX_SHARED_TEXTS), parts, strict=False):
-        start, offset = data.find(part, done), output.find(part)
+        start = data.find(part, done)
+        offset = output.find(part)
         if start >= 0 and offset >= 0:
             pieces += [data[done:start], (offset, len(part))]
             done = start + len(part)

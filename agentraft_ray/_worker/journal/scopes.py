@@ -69,7 +69,8 @@ class Scope:
         self._open_calls = 0
         self.is_generated = False
         self.cost: Cost | None = None
-        self._key, self._ordinal = b"", 0
+        self._key = b""
+        self._ordinal = 0
         self._counts: dict[bytes, int] = {}
 
     def child(self, *identity: bytes) -> Scope:
@@ -77,7 +78,8 @@ class Scope:
         key = digest_of_parts(*identity)
         with _counting:
             child = Scope(self._path_of(key), self)
-            child._key, child._ordinal = key, self._counts.get(key, 0)
+            child._key = key
+            child._ordinal = self._counts.get(key, 0)
             self._counts[key] = child._ordinal + 1
         return child
 

@@ -67,7 +67,8 @@ class StepBudget:
         self._totals: list[ChildTotal] = []
         self._numbers = itertools.count(1)
         self._released: deque[int] = deque()
-        self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._has_released = asyncio.Event()
         self._children: set[concurrent.futures.Future[None]] = set()
 
     def quote(self, least: Cost, most: Cost, if_lost: Cost, *, may_queue: bool) -> Quote:
@@ -126,7 +127,8 @@ class StepBudget:
         if quote and quote.number not in self._waiting:  # The call is likely to start.
             in_flight += quote.if_lost
         released = tuple(self._released.popleft() for _ in range(len(self._released)))
-        totals, self._totals = self._totals, []
+        totals = self._totals
+        self._totals = []
         return UsageReport(request, in_flight, released, tuple(totals))
 
     async def report_releases(self) -> None:

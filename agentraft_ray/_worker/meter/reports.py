@@ -28,12 +28,15 @@ class Unreported:
     def claim(self, report: Cost) -> list[Cost]:
         """Remove the calls that a report describes, and return their costs."""
         if self._rest is not None and report.tokens == self._rest.tokens:
-            rest, self._rest = self._rest, None
+            rest = self._rest
+            self._rest = None
             return [rest]
-        total, cached = FREE, 0
+        total = FREE
+        cached = 0
         for count, (cost, usage) in enumerate(reversed(self._calls), 1):
             own_cached = usage.cache_read_tokens + usage.cache_write_tokens
-            total, cached = total + cost, cached + own_cached
+            total = total + cost
+            cached = cached + own_cached
             if _describes(report, total, cached):
                 return [self._calls.pop()[0] for _ in range(count)]
             is_whole = _describes(report, cost, own_cached)

@@ -60,7 +60,9 @@ class StepMeter:
     ) -> None:
         self._outcomes = outcomes
         self._reply: tuple[str | None, int] = (None, 0)
-        self.ctx, self.loop, self.budgeted = ctx, loop, budgeted
+        self.ctx = ctx
+        self.loop = loop
+        self.budgeted = budgeted
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
@@ -153,9 +155,13 @@ class _Permit:
     """The share of one SDK call in the rate limits and budgets; see `CallPermit`."""
 
     def __init__(self, meter: StepMeter, exchange: Exchange) -> None:
-        self.exchange, self.caller = exchange, _caller()
-        self._meter, self._request, self._body = meter, exchange.request, exchange.request.body
-        request, submitter = exchange.request, blocked_submitter()
+        self.exchange = exchange
+        self.caller = _caller()
+        self._meter = meter
+        self._request = exchange.request
+        self._body = exchange.request.body
+        request = exchange.request
+        submitter = blocked_submitter()
         origin = thread_origin() if submitter is None and current_meter.get() is None else None
         self._is_in_bare_thread = origin is not None
         is_blocking = submitter is not None or (origin is not None and origin.may_block_loop)

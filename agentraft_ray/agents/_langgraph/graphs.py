@@ -46,7 +46,8 @@ _wrapped_nodes: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 def unsupported_feature(graph: Pregel[Any, Any, Any, Any]) -> str | None:
     """Return the error message for a graph that cannot be replayed exactly, or None."""
-    name, saver = graph.get_name(), graph.checkpointer
+    name = graph.get_name()
+    saver = graph.checkpointer
     if not isinstance(graph, CompiledStateGraph):
         return (
             f"Graph {name!r} must be a compiled StateGraph, got {type(graph).__name__}. The "
@@ -119,7 +120,8 @@ async def start_graph(
             for name, node in graph.nodes.items()
         }
     journaled = copy.copy(graph)
-    journaled.nodes, journaled.checkpointer = _wrapped_nodes[graph], False
+    journaled.nodes = _wrapped_nodes[graph]
+    journaled.checkpointer = False
     journaled.interrupt_before_nodes = journaled.interrupt_after_nodes = ()
     state = with_stable_ids(input, graph.channels, run.seed + scope.path, lambda _: False)
     return method(
@@ -220,8 +222,11 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 
     async def _execute(self, node: Callable[..., Any], state: Any, config: RunnableConfig) -> Any:
         invocation: _Invocation = config["configurable"][_INVOCATION]
-        run, name, inner = invocation.run, self._node, self._inner
-        step, path = config["metadata"]["langgraph_step"], config["metadata"]["langgraph_path"]
+        run = invocation.run
+        name = self._node
+        inner = self._inner
+        step = config["metadata"]["langgraph_step"]
+        path = config["metadata"]["langgraph_path"]
         identity = invocation.identify(name, step, path)
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
         if name.endswith(_MIDDLEWARE_NODES):
@@ -238,7 +243,8 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         async def work() -> Any:
             return await with_interrupts(run, config, lambda config: awaited(node(config)))
 
-        stateful, tools = set(run.options.stateful or ()), getattr(inner, "tools_by_name", {})
+        stateful = set(run.options.stateful or ())
+        tools = getattr(inner, "tools_by_name", {})
         if name in stateful:
             run.check_runs_again(name)
         is_stateful = not stateful.isdisjoint([name, *tools])
@@ -278,12 +284,14 @@ async def _record(
     namespace = config["configurable"]["checkpoint_ns"]
 
     async def outcome() -> tuple[bytes, bool, list[str]]:
-        approved, is_raised = set(run.approved), False
+        approved = set(run.approved)
+        is_raised = False
         try:
             output = await work()
         except ParentCommand as raised:
             # The command comes from a graph inside the node, whose namespace differs in a replay.
-            output, is_raised = raised.args[0], True
+            output = raised.args[0]
+            is_raised = True
             if output.graph == namespace:
                 output = dataclasses.replace(output, graph=None)
         try:

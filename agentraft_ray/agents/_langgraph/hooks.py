@@ -27,12 +27,10 @@ from agentraft_ray.agents._recorded.recorder import agent_of_step, current_agent
 @functools.cache
 def install_hooks() -> None:
     """Wrap the methods, once per process."""
-    stream, astream, run_sync, run_async = (
-        Pregel.stream,
-        Pregel.astream,
-        BaseTool.run,
-        BaseTool.arun,
-    )
+    stream = Pregel.stream
+    astream = Pregel.astream
+    run_sync = BaseTool.run
+    run_async = BaseTool.arun
 
     @functools.wraps(stream)
     def graph(self: Any, *args: Any, **options: Any) -> Iterator[Any]:
@@ -75,12 +73,10 @@ def install_hooks() -> None:
         invoke = functools.partial(_call, run_async, self, args)
         return await run_tool(run, self, invoke, tool_input, options)
 
-    Pregel.stream, Pregel.astream, BaseTool.run, BaseTool.arun = (
-        graph,
-        async_graph,
-        tool,
-        async_tool,
-    )
+    Pregel.stream = graph
+    Pregel.astream = async_graph
+    BaseTool.run = tool
+    BaseTool.arun = async_tool
 
 
 def _current_run() -> GraphRun | None:

@@ -82,7 +82,9 @@ async def with_interrupts(
 
     Its calls in the current scope are replayed when it restarts.
     """
-    scope, answers, request = run.journal.scope, list[Any](), _Request(0)
+    scope = run.journal.scope
+    answers = list[Any]()
+    request = _Request(0)
     for number in itertools.count():
         identity = b"interrupt", b"%d" % number
         if run.journal.execution.is_recorded(path := scope.next_path(*identity)):

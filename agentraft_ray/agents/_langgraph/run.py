@@ -44,7 +44,8 @@ class GraphRun(AgentRun):
 
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request for the step's voter."""
-        request, voter = prompt.request, self.ctx.voter
+        request = prompt.request
+        voter = self.ctx.voter
         if voter is None or not self.is_main or split_model(voter)[1] == request.model:
             return request
         provider, name = split_model(voter)

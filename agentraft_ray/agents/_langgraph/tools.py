@@ -34,7 +34,8 @@ async def run_tool(
     options: Mapping[str, Any],
 ) -> Any:
     """Return the result of `BaseTool.run` or `BaseTool.arun`, from the journal or from `invoke`."""
-    call_id, schema = options.get("tool_call_id"), _schema_of(tool)
+    call_id = options.get("tool_call_id")
+    schema = _schema_of(tool)
     arguments = to_jsonable_python(_model_arguments(tool_input, schema), fallback=str)
     is_approved = call_key(tool.name, arguments) in run.approved
     call = AgentToolCall(

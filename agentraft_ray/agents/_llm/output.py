@@ -39,7 +39,8 @@ class OutputFormat:
         self._verifier = SchemaVerifier(output) if isinstance(output, Mapping) else None
         schema = self._verifier.schema if self._verifier else schema_of(output)
         full, plain = (RequestSchema(schema, has_formats=has) for has in (True, False))
-        self._schema, self._is_wrapped = full.schema, full.is_wrapped
+        self._schema = full.schema
+        self._is_wrapped = full.is_wrapped
         subject = f'a JSON object whose key "{WRAPPER}"' if self._is_wrapped else "JSON that"
         text = json.dumps(schema, ensure_ascii=False)
         self.annotation = annotation_of(schema) if self._verifier else output

@@ -70,7 +70,9 @@ class RequestSchema:
     """
 
     def __init__(self, root: Schema, *, has_formats: bool) -> None:
-        self._root, self._has_formats, self._references = root, has_formats, 0
+        self._root = root
+        self._has_formats = has_formats
+        self._references = 0
         self.is_strict = True
         schema = self._convert(root, ())
         self.is_wrapped = schema.get("type") != "object"
@@ -110,7 +112,8 @@ class RequestSchema:
         return self._convert(parts[0], within) if len(parts) == 1 else None
 
     def _object(self, schema: Schema, within: tuple[str, ...]) -> Schema:
-        given, required = schema.get("properties", {}), schema.get("required")
+        given = schema.get("properties", {})
+        required = schema.get("required")
         required = required if isinstance(required, list) else []
         properties = {name: self._convert(field, within) for name, field in given.items()}
         others = schema.get("additionalProperties", not given)
@@ -171,7 +174,8 @@ def misnamed_keys(data: object, schema: Schema | bool) -> list[str]:
         return min((misnamed_keys(data, option) for option in options), key=len, default=[])
     if isinstance(data, list):
         return [key for item in data for key in misnamed_keys(item, schema.get("items", True))]
-    fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
+    fields = schema.get("properties", {})
+    others = schema.get("additionalProperties", True)
     unknown = data.keys() - fields if others is False and fields.keys() - data else ()
     return sorted(unknown) or [
         key for name, item in data.items() for key in misnamed_keys(item, fields.get(name, others))

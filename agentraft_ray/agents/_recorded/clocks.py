@@ -22,7 +22,8 @@ def without_clock(text: str, since: float) -> str:
         return "" if is_current else found[0]
 
     # The pattern is slow on long texts, so first look for the leading digits of a current time.
-    first, last = int(since) - _DAY_S, int(time.time()) + _DAY_S
+    first = int(since) - _DAY_S
+    last = int(time.time()) + _DAY_S
     starts = [
         f"{year}-" for year in range(time.gmtime(first).tm_year, time.gmtime(last).tm_year + 1)
     ]

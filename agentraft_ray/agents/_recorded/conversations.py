@@ -110,7 +110,8 @@ class Conversations:
             )
             for other in self._in_flight:
                 if common := set(position.keys).intersection(other.keys):
-                    position.shared, other.shared = position.shared | common, other.shared | common
+                    position.shared = position.shared | common
+                    other.shared = other.shared | common
             self._in_flight.add(position)
         try:
             yield position
@@ -177,10 +178,8 @@ def _agent_keys(
     keys: tuple[bytes, ...], prompt: RecordedPrompt, history: bytes, scope: bytes, *, is_root: bool
 ) -> tuple[bytes, ...]:
     """Add the keys of a request with other instructions, and of an agent with another prompt."""
-    request, others = (
-        prompt.request,
-        (p.exact for p in prompt.parts if p.messages[0][0] != "system"),
-    )
+    request = prompt.request
+    others = (p.exact for p in prompt.parts if p.messages[0][0] != "system")
     first = next(others, None) or prompt.identity
     place = digest_of(scope, request.wire, request.is_streamed, prompt.tools)
     same_messages = digest_of(place, request.model, first, history)

@@ -16,7 +16,8 @@ from agentraft_ray.agents._recorded.conversations import Position
 from agentraft_ray.errors import NonRetryableError
 
 # The prefixes of `CallRecorded.arguments`, which failed calls have too.
-OPENING, CONTINUING = b"opening:", b"continuing:"
+OPENING = b"opening:"
+CONTINUING = b"continuing:"
 
 
 class StoredCall(TypedDict):
@@ -43,7 +44,8 @@ class Matcher:
     """The recorded model calls of a step. All methods run on the host's event loop."""
 
     def __init__(self, journal: StepJournal) -> None:
-        self._journal, self._execution = journal, journal.execution
+        self._journal = journal
+        self._execution = journal.execution
         self._loading = asyncio.Lock()
         self._unread = list(journal.replay.entries)
         self._unused: dict[bytes, _Entry] = {}  # by path, in log order
@@ -111,7 +113,8 @@ class Matcher:
     async def _check_suspects(self, scope: Scope) -> None:
         """Ask a human before a new effect, if a conversation behind an effect has started over."""
         await self._execution.wait_while_active(lambda: bool(self._suspects & self._unused.keys()))
-        replaced, last = sorted(self._suspects & self._unused.keys()), self._last_effect()
+        replaced = sorted(self._suspects & self._unused.keys())
+        last = self._last_effect()
         if lost := [path for path in replaced if self._unused[path].position < last]:
             await self._execution.ask_to_continue(
                 scope,
@@ -134,7 +137,8 @@ class Matcher:
 
     def _last_effect(self) -> int:
         """Return the log position of the last effect or child run in the journal, or -1."""
-        replay, waived = self._journal.replay, self._journal.history.waived
+        replay = self._journal.replay
+        waived = self._journal.history.waived
         effects = {item.path: item.position for item in replay.effects if item.id not in waived}
         effects |= {item.path: item.position for item in replay.entries if item.path in effects}
         return max((position for path, position in effects.items() if path), default=-1)

@@ -125,7 +125,8 @@ class StepRecorder:
             prompt = RecordedPrompt(admitted, self._conversations.cache)
         if agent is not None and agent.is_main and self._task is None:
             self._task = prompt.texts("user")[:1]
-        scope, root = self._journal.scope.path, None if agent is None else agent.root.path
+        scope = self._journal.scope.path
+        root = None if agent is None else agent.root.path
         with self._conversations.entered(prompt, scope, root) as position:
             return await self._converse(prompt, position, send)
 
@@ -177,7 +178,8 @@ class StepRecorder:
         """Warn once. The thread may be serving other code, so its call must not fail the step."""
         if self._has_warned:
             return
-        self._has_warned, ctx = True, self._ctx
+        self._has_warned = True
+        ctx = self._ctx
         _log.warning(
             "run %s: step %r does not record a model call in a plain threading.Thread, so a replay "
             "repeats the call. Use a ThreadPoolExecutor.",
@@ -194,7 +196,8 @@ class StepRecorder:
             )
 
     async def _embed(self, request: ModelRequest, send: Send) -> WireData:
-        identity, is_live = digest_of(request.model, request.body), False
+        identity = digest_of(request.model, request.body)
+        is_live = False
 
         async def call() -> WireData:
             nonlocal is_live
@@ -207,7 +210,8 @@ class StepRecorder:
         return data
 
     async def _converse(self, prompt: RecordedPrompt, position: Position, send: Send) -> WireData:
-        request, execution = prompt.request, self._journal.execution
+        request = prompt.request
+        execution = self._journal.execution
         identity = prompt.identity
         scope = await self._journal.host.run(
             self._matcher.scope_for(self._journal.scope, identity, position)
@@ -249,7 +253,8 @@ class StepRecorder:
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
         data = _unpacked(stored)
-        response, is_live = live or _interpreted(request, data), live is not None
+        response = live or _interpreted(request, data)
+        is_live = live is not None
         if stored["may_replace"] and not is_live:
             await self._journal.host.run(self._matcher.note_unmatched(position))
         if stored["hint"] and (after := prompt.hint_position):
@@ -262,10 +267,13 @@ class StepRecorder:
 
     async def _new_hints(self, prompt: RecordedPrompt, position: Position) -> list[Hint]:
         """Return the message that tells the model about a rejection and about earlier effects."""
-        journal, agent, after = self._journal, agent_of_step(), prompt.hint_position
+        journal = self._journal
+        agent = agent_of_step()
+        after = prompt.hint_position
         if after is None or not (position.is_in_first if agent is None else agent.is_main):
             return []
-        attempt, texts = -1, []
+        attempt = -1
+        texts = []
         if agent and prompt.tools and position.previous is None and journal.has_earlier_effects:
             effects = await journal.host.run(journal.history.show_earlier())
             texts += [describe_effects(effects)] if effects else []

@@ -42,7 +42,8 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
             f"fn must be a step function, got {type(fn).__name__}. Write "
             "Step(name, recorded(function))."
         )
-    names, unknown_cost = read_only_names(read_only), ThrottledWarning()
+    names = read_only_names(read_only)
+    unknown_cost = ThrottledWarning()
 
     async def async_step(ctx: StepContext) -> Any:
         if _is_recording():

@@ -186,7 +186,8 @@ class ArchiveFiles:
 
         The index is written last, so that it shows whether the erasure is complete.
         """
-        index, data = self.index(name), b""
+        index = self.index(name)
+        data = b""
         with contextlib.suppress(FileNotFoundError):
             data = without(self.location.read(self._path(name)), run_ids)
         if data:

@@ -49,7 +49,10 @@ def _pyarrow() -> tuple[Any, Any]:
 def schema() -> Any:
     """Return the `pyarrow.Schema` of every file."""
     pa, _ = _pyarrow()
-    text, count, data, time = pa.string(), pa.int64(), pa.binary(), pa.timestamp("us", "UTC")
+    text = pa.string()
+    count = pa.int64()
+    data = pa.binary()
+    time = pa.timestamp("us", "UTC")
     rejection = pa.struct({"step": text, "attempt": count, "verifier": text, "error_type": text})
     stored = {
         "run_id": text,
@@ -80,7 +83,8 @@ def row_groups(runs: Sequence[FinishedRun]) -> Iterator[Sequence[FinishedRun]]:
     for position, run in enumerate(runs):
         if size and size + run.size_bytes > _GROUP_BYTES:
             yield runs[start:position]
-            start, size = position, 0
+            start = position
+            size = 0
         size += run.size_bytes
     yield runs[start:]
 
@@ -194,7 +198,8 @@ class LogGroup:
         except pa.ArrowException as error:
             raise OSError(f"the file is damaged: {error}") from error
         self._rows = {run_id: row for row, run_id in enumerate(table["run_id"].to_pylist())}
-        self._records, self._blobs = table["records"], table["blobs"]
+        self._records = table["records"]
+        self._blobs = table["blobs"]
 
     def records(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         """Return the records of a run from position `start`."""
@@ -215,7 +220,8 @@ class LogGroup:
         if run_id not in self._rows:
             return {}
         blobs = self._blobs[self._rows[run_id]].values
-        names, data = blobs.field("name").to_pylist(), blobs.field("data")
+        names = blobs.field("name").to_pylist()
+        data = blobs.field("data")
         return {
             column: data[position].as_py()
             for position, column in enumerate(names)

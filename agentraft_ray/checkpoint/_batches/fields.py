@@ -20,7 +20,9 @@ class BatchFields:
     """The encryption of a batch's fields, which binds them to the salt in the batch's head."""
 
     def __init__(self, logs: RunLogs, name: str) -> None:
-        self._logs, self._name, self._table = logs, name, BATCH_TABLE_PREFIX + name
+        self._logs = logs
+        self._name = name
+        self._table = BATCH_TABLE_PREFIX + name
 
     def encrypt(self, salt: bytes, field: str, data: bytes) -> bytes:
         """Encrypt the value of a field."""

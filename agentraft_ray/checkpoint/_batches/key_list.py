@@ -28,7 +28,8 @@ class KeyList:
     """The keys of the first `size` rows of the batch with a given salt, in 12 bytes each."""
 
     def __init__(self, salt: bytes) -> None:
-        self.salt, self.size = salt, 0
+        self.salt = salt
+        self.size = 0
         self._buckets = defaultdict[int, bytearray](bytearray)
 
     def extend(self, pages: Mapping[str, bytes], size: int) -> bool:

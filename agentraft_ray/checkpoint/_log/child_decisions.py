@@ -33,7 +33,8 @@ async def decisions_for_child(
     known = {item.id for item in own}
     found = own + tuple(item for item in others if item.id not in known)
     if parent in replaced:
-        known, state = {item.id for item in found}, await logs.fold(parent)
+        known = {item.id for item in found}
+        state = await logs.fold(parent)
         refusals = (item for item in state.decisions.refusals("action") if item.id not in known)
         found += tuple(replace(item, step=plan.size - 1) for item in refusals)
         answers = {it.id: it for at in state.ready for it in state.decisions.child_answers(at)}

@@ -68,7 +68,8 @@ class QueueReader:
 
     async def stop(self) -> None:
         """Stop reading. The next `start` continues at the same position."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         if tasks:

@@ -171,7 +171,8 @@ def untyped_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
 
 def stored_command(event: CommandReceived) -> Command:
     """Return the command that `command_event` converts to an event, with its texts shortened."""
-    by, note = plain_text(event.by, MAX_TEXT_CHARS), plain_text(event.note, MAX_TEXT_CHARS)
+    by = plain_text(event.by, MAX_TEXT_CHARS)
+    note = plain_text(event.note, MAX_TEXT_CHARS)
     fields = msgspec.structs.asdict(replace(event, id="", by=by, note=note))
     body = {name: value for name, value in fields.items() if value != _DEFAULTS[name]}
     return Command(event.id, msgspec.msgpack.encode(body))

@@ -70,7 +70,8 @@ def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -
     `command.data` is the old output, or b"" if there is none.
     """
     try:
-        old, originals = None, []
+        old = None
+        originals = []
         if command.data:
             old = decode_output(command.data)
             with contextlib.suppress(OutputMismatch):  # No part of an invalid output is trusted.

@@ -26,7 +26,8 @@ class InheritedRetention:
     async def of(self, sources: dict[str, str]) -> dict[str, Retention]:
         """Return the retention of new runs, given the parent or origin of each, or ""."""
         wanted = sorted(set(sources.values()) - {""})
-        known, found = await self._store.lifetimes(wanted) if wanted else {}, {}
+        known = await self._store.lifetimes(wanted) if wanted else {}
+        found = {}
         for run_id, source in sources.items():
             if source in known:
                 found[run_id] = known[source].retention.held_by(source)

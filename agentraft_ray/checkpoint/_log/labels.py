@@ -33,7 +33,8 @@ _decode = msgspec.msgpack.Decoder(RunLabel).decode
 
 def label_of(state: RunState) -> RunLabel:
     """Return the label of a run."""
-    goal, origin = state.task.goal, None if state.forked_from is None else state.forked_from[0]
+    goal = state.task.goal
+    origin = None if state.forked_from is None else state.forked_from[0]
     return RunLabel(
         state.plan.spec.name,
         goal[:_MAX_GOAL_CHARS],

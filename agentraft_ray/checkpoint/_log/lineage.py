@@ -70,7 +70,8 @@ class _Lineage(msgspec.Struct):
 
     def add(self, origin: str, fork_id: str) -> None:
         self.unread[fork_id] = {*self.unread.setdefault(origin, set()), origin}
-        self.origins[fork_id], self.holder = origin, ""
+        self.origins[fork_id] = origin
+        self.holder = ""
         self.term += 1
 
     def excludes(self, task: TaskRecord) -> bool:
@@ -149,13 +150,15 @@ async def require_task(
 
     With `if_restricted`, a lineage that allows any task is left unchanged.
     """
-    table, wanted = _Table(logs, root, "", 0.0), b"" if task is None else digest_of_task(task)
+    table = _Table(logs, root, "", 0.0)
+    wanted = b"" if task is None else digest_of_task(task)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
         if lineage.task == wanted or (if_restricted and lineage.task is None):
             return
         await watch_lineage(logs.store, root)
-        lineage.task, lineage.term = wanted, lineage.term + 1
+        lineage.task = wanted
+        lineage.term = lineage.term + 1
         if await table.write(lineage):
             return
     raise table.contention()
@@ -212,7 +215,8 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
-    table, run_id = _Table.of(logs, state), state.run_id
+    table = _Table.of(logs, state)
+    run_id = state.run_id
     replaced_by, stopped = await _check_ancestors(logs, {table.root, run_id}, state.task.parent)
     ancestors = await logs.ancestors(state.task.parent) if reads_logs else []
     root_task = next((first.task for first in ancestors if not first.task.parent), None)
@@ -234,7 +238,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
         if active == run_id and lineage.holder != run_id:
             if run_id == table.root:  # Its forks will need the effects that it starts now.
                 await logs.store.hold_run(run_id)
-            lineage.term, lineage.holder = lineage.term + 1, run_id
+            lineage.term = lineage.term + 1
+            lineage.holder = run_id
             for other in lineage.unread.keys() - {run_id}:
                 lineage.unread[other].add(run_id)
             if not await table.write(lineage):
@@ -281,20 +286,25 @@ async def _check_ancestors(logs: RunLogs, child: set[str], parent: str) -> tuple
         seen.add(parent)
         try:
             first = await logs.first_record(parent)
-            table, task = _Table(logs, parent, first.keys_of, first.at), first.task
+            table = _Table(logs, parent, first.keys_of, first.at)
+            task = first.task
         except (RunNotFound, RunExpired):
-            table, task = _Table(logs, parent, "", 0.0), None
-        lineage, grandparent = await table.read(), task.parent if task else ""
+            table = _Table(logs, parent, "", 0.0)
+            task = None
+        lineage = await table.read()
+        grandparent = task.parent if task else ""
         if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
             log = await _read_log(logs, active)
             if log is None or child.isdisjoint(log.state.awaited_children()):
                 return active, ""
-            task, parent = log.state.task, active
+            task = log.state.task
+            parent = active
         if parent in lineage.stopped:
             return "", parent
         if task is not None and lineage.excludes(task):
             return CORRECTED, ""
-        child, parent = {table.root, *lineage.origins}, grandparent
+        child = {table.root, *lineage.origins}
+        parent = grandparent
     return "", ""
 
 

@@ -110,7 +110,8 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
     `lineage` is the first run in the child's lineage, whose effects the child has already.
     """
     found: list[StartedEffect] = []
-    own, taken = {lineage}, set[str]()
+    own = {lineage}
+    taken = set[str]()
     with contextlib.suppress(RunNotFound, RunExpired):
         while parent:
             state = await logs.fold(parent)

@@ -74,7 +74,8 @@ class LogWatcher:
         for waiting in list(self._waiting.values()):
             for future in waiting:
                 future.cancel()
-        poller, self._poller = self._poller, None
+        poller = self._poller
+        self._poller = None
         if poller is not None:
             poller.cancel()
             await asyncio.wait([poller])
@@ -85,7 +86,8 @@ class LogWatcher:
             del self._waiting[run_id]
 
     async def _poll(self) -> None:
-        loop, is_lost = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        is_lost = False
         while self._waiting:
             started = loop.time()
             try:

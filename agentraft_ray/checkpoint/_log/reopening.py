@@ -145,11 +145,13 @@ async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None
     Raises:
         WaitEnded: The run has changed since `seen` was read.
     """
-    run_id, head = seen.run_id, seen.head
+    run_id = seen.run_id
+    head = seen.head
     state = await logs.fold(run_id)
     if (end := state.finished) is not None and state.head == head:
         machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
-        machine.now, previous = time.time(), state.token
+        machine.now = time.time()
+        previous = state.token
         owner = f"correction-{uuid.uuid4().hex[:16]}"
         machine.persist(
             RunReopened(previous.epoch + 1, owner, machine.now, by=command.by, is_correction=True)
@@ -207,7 +209,8 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
         )
     if problem := selection_problem(listed, names, "undone"):
         raise InvalidConfig(f"run {run_id}: {problem}")
-    last, by = state.plan.size - 1, plain_text(by, MAX_BY_CHARS)
+    last = state.plan.size - 1
+    by = plain_text(by, MAX_BY_CHARS)
     decisions = tuple(
         as_decision(answer, run_id, last, state.plan.name(last), time.time(), by=by)
         for answer in undoing(selected(listed, names))
@@ -226,7 +229,8 @@ def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
 
 
 def _check_is_retryable(state: RunState) -> None:
-    run_id, finished = state.run_id, state.finished
+    run_id = state.run_id
+    finished = state.finished
     if finished is None and state.parked is not None:
         waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
         raise AgentRaftError(

@@ -113,7 +113,8 @@ def task_record(task: Task | TaskRecord, limits: Limits) -> TaskRecord:
         raise InvalidConfig(
             f"a task's goal and id must be strings, got {task.goal!r:.100} and {task.id!r:.100}."
         )
-    goal, task_id = _text_of(task, "goal"), _text_of(task, "id")
+    goal = _text_of(task, "goal")
+    task_id = _text_of(task, "id")
     try:
         inputs = encode_output(task.inputs, TASK_INPUTS)
     except OutputNotEncodable as error:
@@ -381,7 +382,8 @@ class RunLogs:
         """
         record = await self.first_record(run_id)
         if record.forked_from is not None:
-            (origin, _), meta = record.forked_from, await self.meta(run_id)
+            origin, _ = record.forked_from
+            meta = await self.meta(run_id)
             if is_partial(record.forked_from, meta) and meta.status != "finished":
                 raise LogCorrupted(
                     f"run {run_id!r} is an incomplete fork of run {origin!r}. To complete it, "
@@ -497,7 +499,8 @@ class RunLogs:
             yield [await self._folded(it, logs.get(it, []), metas[it]) for it in group]
 
     async def _folded(self, run_id: str, log: Sequence[bytes], meta: RunMeta) -> FoldedLog:
-        state, records = RunState(run_id), list[Record]()
+        state = RunState(run_id)
+        records = list[Record]()
         for stored in log:
             records.append(self._next_record(state, stored))
             state.apply(records[-1], stored)
@@ -562,7 +565,8 @@ class PendingSubmission:
         self.trace = (
             spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
         )
-        entry, head = None, self.state.head
+        entry = None
+        head = self.state.head
         if owner:
             unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
             entry, self._claim = logs.claim_entry(
@@ -579,7 +583,8 @@ class PendingSubmission:
         """
         if isinstance(answer, StoreError):
             raise answer
-        state, claim = self.state, self.new.claim
+        state = self.state
+        claim = self.new.claim
         if not answer.created:
             await self._logs.check_same_run(state.run_id, state.task, state.plan, answer.meta)
             return
@@ -683,10 +688,8 @@ _POLICIES = {
 def changed_between(stored: Plan, wanted: Plan) -> str:
     """Describe how two plans differ: in their pipelines or, if those match, in their settings."""
     if stored.fingerprint != wanted.fingerprint:
-        stored, wanted = (
-            plan_of(identifying_part(stored.spec)),
-            plan_of(identifying_part(wanted.spec)),
-        )
+        stored = plan_of(identifying_part(stored.spec))
+        wanted = plan_of(identifying_part(wanted.spec))
     old = {step.name: step for step in stored.spec.block}
     new = {step.name: step for step in wanted.spec.block}
     changes = [f"step {name!r} was removed" for name in old if name not in new]
@@ -701,7 +704,8 @@ def changed_between(stored: Plan, wanted: Plan) -> str:
         for name, differing in options.items()
         if differing
     ]
-    before, after = _own_verifiers(stored), _own_verifiers(wanted)
+    before = _own_verifiers(stored)
+    after = _own_verifiers(wanted)
     changes += [
         f"step {name!r} has a different `verifier`"
         for name in old
@@ -767,7 +771,8 @@ def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
         yield "its goal differs"
     if stored.inputs == wanted.inputs:
         return
-    old, new = decode_output(stored.inputs), decode_output(wanted.inputs)
+    old = decode_output(stored.inputs)
+    new = decode_output(wanted.inputs)
     if not isinstance(old, dict) or not isinstance(new, dict):
         yield "its inputs differ"
         return

@@ -86,10 +86,8 @@ def summary_if_quoting(error: BaseException) -> str | None:
     for cause in tracebacks.chain_of(error):
         is_verdict = isinstance(cause, (ActionBlocked, CallRejected, OutputMismatch))
         if isinstance(cause, AgentRaftError) and (is_verdict or "step_index" in cause.fields):
-            outer, location = (
-                "" if cause is error else f"{type(error).__name__} caused by ",
-                tracebacks.location_of(error),
-            )
+            outer = "" if cause is error else f"{type(error).__name__} caused by "
+            location = tracebacks.location_of(error)
             return (
                 outer
                 + summary(type(cause).__name__, cause.fields)
@@ -134,7 +132,9 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
 
 def _plain(result: VerificationResult, cost: Cost, verifier: str) -> VerificationResult:
     """Copy a verdict using plain types, or raise TypeError or ValueError if it is invalid."""
-    kind, error_type, evidence = result.kind, result.error_type, result.evidence
+    kind = result.kind
+    error_type = result.error_type
+    evidence = result.evidence
     if not isinstance(kind, VerdictKind) or result.passed is not (kind is VerdictKind.PASS):
         raise ValueError(f"the verdict's passed={result.passed!r} contradicts kind={kind!r}")
     if not isinstance(error_type, ErrorType) or (
@@ -193,9 +193,8 @@ def _plain_failure(failure: object) -> VerifierFault:
         raise ValueError(
             f"retry_after_s must be a finite, non-negative number, got {retry_after_s!r}"
         )
-    message, source = (
-        plain_text(failure.message, _MAX_FAULT_CHARS),
-        plain_text(failure.source, _MAX_SOURCE_CHARS),
-    )
-    status, has_answered = int(failure.status), failure.has_answered is True
+    message = plain_text(failure.message, _MAX_FAULT_CHARS)
+    source = plain_text(failure.source, _MAX_SOURCE_CHARS)
+    status = int(failure.status)
+    has_answered = failure.has_answered is True
     return VerifierFault(failure.kind, message, source, retry_after_s, status, has_answered)

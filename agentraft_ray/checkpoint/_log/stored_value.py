@@ -24,9 +24,13 @@ class StoredValue(Generic[T]):
     def __init__(
         self, logs: RunLogs, table: str, field: str, kind: type[T], *, ttl_s: int = 0
     ) -> None:
-        self._store, self._cipher = logs.store, logs.cipher
-        self._table, self._field, self._kind = table, field, kind
-        self._version, self._ttl_s = b"", ttl_s
+        self._store = logs.store
+        self._cipher = logs.cipher
+        self._table = table
+        self._field = field
+        self._kind = kind
+        self._version = b""
+        self._ttl_s = ttl_s
 
     async def read(self) -> T | None:
         """Return the value, or None if there is none."""
@@ -38,7 +42,8 @@ class StoredValue(Generic[T]):
 
     async def write(self, value: T, ttl_s: int = 0) -> bool:
         """Replace the value, or return False if it has changed since the last read or write."""
-        expected, self._version = self._version, uuid.uuid4().bytes
+        expected = self._version
+        self._version = uuid.uuid4().bytes
         plain = msgspec.msgpack.encode(value)
         fields = {self._field: self._cipher.encrypt_blob(self._table, self._field.encode(), plain)}
         return await self._store.write_table(

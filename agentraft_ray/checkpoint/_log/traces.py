@@ -105,7 +105,8 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
     """Return the call that a record describes. The record must include its blobs."""
     details = record.details
     assert details is not None
-    result, error = None, details.error or (None if record.error is None else record.error.message)
+    result = None
+    error = details.error or (None if record.error is None else record.error.message)
     if error is None and record.output is not None:
         result = (
             decode_output(_data(record.output))
@@ -130,7 +131,8 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
 
 def _as_reported(effect: StartedEffect, state: RunState) -> Action:
     """Return an effect of a run or its descendants with its final value of `Action.is_kept`."""
-    action, ref = effect.action, effect.ref
+    action = effect.action
+    ref = effect.ref
     # `allow="changed_effects"` answers "continue" without recording a decision.
     has_succeeded = state.finished is not None and state.finished.outcome == "succeeded"
     is_unused = action.status == "succeeded" and not (effect.is_held or effect.within)
@@ -230,7 +232,8 @@ class StartedEffect(NamedTuple):
 
 def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
     assert record.check is not None
-    call, objections = traced_call(record, 0, is_repeat=False), record.check.objections
+    call = traced_call(record, 0, is_repeat=False)
+    objections = record.check.objections
     hint = " ".join(dict.fromkeys(verdict.hint for verdict in objections))
     return BlockedAction(
         kind=call.kind,
@@ -254,7 +257,8 @@ def _data(payload: Payload) -> bytes:
 
 _UNKNOWN = RunCost(Cost(0, None))
 # How long after a run's end a reader waits for the last costs of the children that it cancelled.
-_CANCELLING_S, _POLL_S = 2.0, 0.02
+_CANCELLING_S = 2.0
+_POLL_S = 0.02
 
 
 class _Balance(NamedTuple):
@@ -366,7 +370,8 @@ class CallReader:
         return await self._unlogged(_Balance.of(state), cache)
 
     async def _unlogged(self, balance: _Balance, cache: ActionCache | None) -> RunCost:
-        total, lost = NO_COST, balance.in_flight
+        total = NO_COST
+        lost = balance.in_flight
         if lost != FREE and not await self._store.lease_alive(balance.owner):
             total = RunCost(lost, lost, lost)
         metas = await self._metas(list(balance.children), balance.ended_at + _CANCELLING_S)
@@ -404,7 +409,8 @@ class CallReader:
             for record in await self.records(sorted(state.not_performed))
             if record.details is not None
         ]
-        started, positions = [], state.effect_positions
+        started = []
+        positions = state.effect_positions
         answers = state.decisions.effect_answers
         taken = {it.effect.id for it in answers if it.kind == "same"}
         for position, record in zip(positions, await self.records(positions), strict=True):
@@ -429,7 +435,8 @@ class CallReader:
 
     async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> _OwnActions:
         """Replace each child run with its actions, and apply the answers to all effects."""
-        unperformed, answers = list(own.unperformed), list(own.answers)
+        unperformed = list(own.unperformed)
+        answers = list(own.answers)
         started = [it for it in own.started if it.record.kind != "run"]
         children = [it for it in own.started if it.record.kind == "run"]
         metas = await self._metas([child.record.name for child in children])

@@ -190,7 +190,8 @@ def _files_of(fields: dict[bytes, bytes]) -> list[CatalogFile]:
         if kind == "w":
             file.withdrawn[run_id[0]] = value.decode()
         elif kind != "n":
-            file.entry, file.is_pending = _decode_entry(value), kind == "p"
+            file.entry = _decode_entry(value)
+            file.is_pending = kind == "p"
     for file in files.values():
         if file.entry is not None:
             file.counts = Counter(file.entry.outcomes) - Counter(file.withdrawn.values())

@@ -38,7 +38,8 @@ _MEASURE_S = 10.0
 _MAX_BACKOFF_S = 30.0
 _ACTIVE_S = 90.0  # How long checks continue after the last lease renewal.
 _MIN_AGE_S = 2.0  # Leaves the submitter time to read the result from the server.
-_SMALL_FILE_BYTES, _SMALL_FILE_WAIT_S = 4 * 1024 * 1024, 60.0
+_SMALL_FILE_BYTES = 4 * 1024 * 1024
+_SMALL_FILE_WAIT_S = 60.0
 _MAX_WAIT_S = 3600.0
 _SWEEP_S = 5.0
 # With a shorter retention, runs would expire almost as soon as they reach the default archive.
@@ -236,7 +237,8 @@ class ArchiveSchedule:
         That is the case if the number of finished runs has changed, or the last measurement is old.
         """
         state = (survey.indexed["finished"], time.monotonic() // min(_MEASURE_S, self._max_wait_s))
-        has_changed, self._measured = state != self._measured, state
+        has_changed = state != self._measured
+        self._measured = state
         return has_changed
 
     async def _write(self, older_than_s: float) -> None:

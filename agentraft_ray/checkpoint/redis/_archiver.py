@@ -65,7 +65,8 @@ _MAX_FILE_RUNS = 10_000
 _CHUNK_RUNS = 500  # Due runs that are listed at once.
 _PAGE_RECORDS = 5_000
 # How much longer than its retention a run may be kept, to share a file.
-_OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
+_OVERSTAY_SHARE = 0.05
+_MIN_OVERSTAY_S = 60
 
 _LOCK_POLL_S = 0.05
 _LOCK = lua("archiver_lock")
@@ -203,7 +204,8 @@ class Archiver:
         Runs that are already archived but still indexed are added to `strays`.
         """
         found: list[_Candidate] = []
-        size, after = 0, "-inf"
+        size = 0
+        after = "-inf"
         while positions := await self._positions(after, until_us):
             after = f"({positions[-1].number}"
             for position, meta in zip(
@@ -224,7 +226,8 @@ class Archiver:
                 size += meta.size_bytes
                 if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
                     yield found
-                    found, size = [], 0
+                    found = []
+                    size = 0
         if found:
             yield found
 
@@ -270,7 +273,8 @@ class Archiver:
             return list(await pipeline.execute())
 
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
-        replies, found = iter(await self._calls.read(fetch, "")), []
+        replies = iter(await self._calls.read(fetch, ""))
+        found = []
         for position, meta in candidates:
             (label, committed, restored, recorded), ttl_ms, blobs = itertools.islice(replies, 3)
             records = [
@@ -327,7 +331,8 @@ class Archiver:
         entry = msgspec.structs.replace(entry, is_written=True)
         # Announce the file again, because another archiver may have abandoned it.
         await self._catalog.announce(name, entry)
-        expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
+        expires_ms = b"%d" % (expiry_of(name) * 1000)
+        run_ids = [row.run_id for row in rows]
         pointers = (
             ArchivePointer(name, number, row.record_count, row.size_bytes)
             for number, row in enumerate(rows)
@@ -418,7 +423,8 @@ class Archiver:
 
         The caller holds the lock, because an erasure may rewrite the same files.
         """
-        survey, archived = await self._catalog.survey(), self._archived
+        survey = await self._catalog.survey()
+        archived = self._archived
         withdrawn = {
             file.name: set(file.withdrawn)
             for file, _ in survey.published()

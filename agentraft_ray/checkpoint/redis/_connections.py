@@ -229,7 +229,8 @@ class ServerConnections:
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
         # Use one deadline for the whole exchange. With a socket timeout, redis-py would send from
         # another task, which runs only after all tasks woken by the previous replies.
-        timeout_s, connection.socket_timeout = connection.socket_timeout, None
+        timeout_s = connection.socket_timeout
+        connection.socket_timeout = None
         replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout_s):
@@ -259,7 +260,8 @@ class ServerConnections:
             pinned.barrier = None
             await pinned.connection.connect()
         if pinned.barrier is None or time.monotonic() >= pinned.expires_at:
-            pinned.barrier, replicas = None, 0
+            pinned.barrier = None
+            replicas = 0
             if self._has_sentinel:
                 pinned.expires_at = time.monotonic() + _SENTINEL_CHECK_S
                 replicas = await promotable_replicas(self.client, pinned.connection)
@@ -304,7 +306,8 @@ class ServerConnections:
 
     async def close(self) -> None:
         """Close every connection."""
-        closing, self._pinned = self._pinned, {}
+        closing = self._pinned
+        self._pinned = {}
         for pinned in closing.values():
             await pinned.connection.disconnect(nowait=True)
         await self.client.aclose()

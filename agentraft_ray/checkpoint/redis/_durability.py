@@ -131,7 +131,8 @@ async def promotable_replicas(client: Any, connection: Any) -> int:
     Raises:
         redis.ConnectionError: No sentinel responds, or `connection` no longer leads to the primary.
     """
-    sentinel, service = client.connection_pool.sentinel_manager, client.connection_pool.service_name
+    sentinel = client.connection_pool.sentinel_manager
+    service = client.connection_pool.service_name
     # This also moves the sentinel that responded to the front of the list.
     primary = await sentinel.discover_master(service)
     if primary != (connection.host, connection.port):
@@ -210,10 +211,12 @@ async def _reject_eviction(server: _Server, required: Durability) -> None:
 
 async def _check_fsync(server: _Server, required: Durability, *, can_wait: bool) -> Barrier:
     settings = await server.config("append*")
-    aof, fsync = settings.get("appendonly"), settings.get("appendfsync")
+    aof = settings.get("appendonly")
+    fsync = settings.get("appendfsync")
     if aof is None:
         enabled = (await server.info("persistence")).get("aof_enabled")
-        aof, fsync = {1: "yes", 0: "no", None: "unknown"}.get(enabled, "unknown"), "unknown"
+        aof = {1: "yes", 0: "no", None: "unknown"}.get(enabled, "unknown")
+        fsync = "unknown"
     if aof == "yes" and fsync == "always":
         return Barrier()
     if (
@@ -235,7 +238,8 @@ async def _check_fsync(server: _Server, required: Durability, *, can_wait: bool)
 
 async def _check_replicas(server: _Server, required: Durability) -> Barrier:
     replication = await server.info("replication")
-    role, replicas = _text(replication.get("role", "unknown")), replication.get("connected_slaves")
+    role = _text(replication.get("role", "unknown"))
+    replicas = replication.get("connected_slaves")
     if role == "slave" or (replicas is not None and replicas < required.replicas):
         found = "a replica" if role == "slave" else f"{replicas} connected replicas"
         raise DurabilityUnverified(

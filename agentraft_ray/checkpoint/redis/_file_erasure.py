@@ -31,7 +31,8 @@ async def archived_first_records(
 def _first_records(
     files: ArchiveFiles, name: str, known: Container[str]
 ) -> list[tuple[str, bytes]]:
-    index, found = files.index(name), []
+    index = files.index(name)
+    found = []
     rows = [row for row in index.rows if row.record_count and row.run_id not in known]
     for number in {row.group for row in rows}:
         found += files.group(name, index.file_bytes, number).first_records()

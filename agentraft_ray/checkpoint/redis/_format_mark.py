@@ -19,7 +19,8 @@ class FormatMark:
     """The check of a store's format. It makes no calls once it has seen the mark."""
 
     def __init__(self, keys: Keys, url: str) -> None:
-        self._keys, self._url = keys, url
+        self._keys = keys
+        self._url = url
         self._is_marked = False
 
     async def check(self, client: Any, *, writes: bool) -> None:

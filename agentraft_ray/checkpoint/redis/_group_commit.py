@@ -320,7 +320,8 @@ class GroupCommit:
 
     def _take(self) -> list[BatchPart]:
         batch: list[BatchPart] = []
-        free_runs, free_bytes = _MAX_BATCH_RUNS, _MAX_BATCH_BYTES
+        free_runs = _MAX_BATCH_RUNS
+        free_bytes = _MAX_BATCH_BYTES
         while self._queue and free_runs:
             write = self._queue[0]
             positions, size = write.take(free_runs, free_bytes, at_least_one=not batch)
@@ -394,8 +395,10 @@ class GroupCommit:
 
     async def _send(self, slot_batches: Sequence[SlotBatch], again: bool) -> Exception | None:
         """Send the batches for one server, and return an error if any must be resent."""
-        first, commands = slot_batches[0], [slot_batch.command for slot_batch in slot_batches]
-        sent_at, tally = time.monotonic(), self._tally
+        first = slot_batches[0]
+        commands = [slot_batch.command for slot_batch in slot_batches]
+        sent_at = time.monotonic()
+        tally = self._tally
         try:
             replies = await self._connections.pipeline(
                 first.anchor, commands, self._wait_ms, first.mark if again else ""
@@ -422,7 +425,8 @@ class GroupCommit:
 
     async def _send_moves(self) -> None:
         async with self._moving:
-            moves, self._moves = self._moves, []
+            moves = self._moves
+            self._moves = []
             # A restarted server has no scripts cached.
             if moves and await self._move(moves) is Repair.LOAD_SCRIPTS:
                 await self._move(moves)

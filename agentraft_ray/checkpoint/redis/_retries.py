@@ -85,7 +85,8 @@ class StoreRetryPolicy:
 
     def describe(self, error: Exception, waited_s: float) -> str:
         """Return the cause of an outage and its remedy."""
-        directory, text = self._directory, str(error) or type(error).__name__
+        directory = self._directory
+        text = str(error) or type(error).__name__
         store = f"The store in {directory}" if directory else f"The store at {self.url}"
         if is_full(error):
             command = (
@@ -138,7 +139,9 @@ class StoreRetries:
         time.sleep(self._next_pause_s())
 
     def _classify(self, error: Exception, key: str) -> Repair:
-        policy, repair, now = self._policy, repair_for(error), time.monotonic()
+        policy = self._policy
+        repair = repair_for(error)
+        now = time.monotonic()
         waited_s = now - self._since
         left_s = policy.wait_s - waited_s
         if repair is Repair.NONE or left_s <= 0:
@@ -157,5 +160,6 @@ class StoreRetries:
         return repair
 
     def _next_pause_s(self) -> float:
-        pause_s, self._pause_s = self._pause_s, min(_LONGEST_PAUSE_S, self._pause_s * 2)
+        pause_s = self._pause_s
+        self._pause_s = min(_LONGEST_PAUSE_S, self._pause_s * 2)
         return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter

@@ -225,7 +225,10 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
         else 0
     )
     item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
-    name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
+    name = entry.append_id
+    head = entry.head
+    new_head = entry.new_head
+    records = entry.records
     # Fast path for the common case. It produces the same bytes as the general path below.
     if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:
         item += (

@@ -122,10 +122,8 @@ class ServerCalls:
         )
         guard = _closing(connections, queues)
         archive_writer = GroupCommit(connections, self._keys, self.policy, CommitTally(), wait_ms)
-        reads, archive_reads = (
-            asyncio.Semaphore(limit - _RESERVED),
-            asyncio.Semaphore(_MAX_ARCHIVE_READS),
-        )
+        reads = asyncio.Semaphore(limit - _RESERVED)
+        archive_reads = asyncio.Semaphore(_MAX_ARCHIVE_READS)
         state = LoopState(
             connections,
             writer,
@@ -175,7 +173,8 @@ class ServerCalls:
     async def close(self) -> None:
         """Finish this loop's calls, close its connections, and stop using the embedded server."""
         with self._blocking_lock:
-            client, self._blocking = self._blocking, None
+            client = self._blocking
+            self._blocking = None
         if client is not None:
             client.close()
         with self._loops_lock:
@@ -328,7 +327,8 @@ class ServerCalls:
         with self._blocking_lock:
             if server is None or self._readers or self._is_open():
                 return
-            client, self._blocking = self._blocking, None
+            client = self._blocking
+            self._blocking = None
         if client is not None:
             client.close()
         # If this fails, the next user of the directory joins the running server.

@@ -641,9 +641,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def delete_run(self, run_id: str) -> int:
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         await self._check_writer(records=False)
-        state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
+        state = await self._calls.loop_state()
+        keys = self.keys.run(check_run_id(run_id))
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
-        pointer, is_last = None, False
+        pointer = None
+        is_last = False
         while (
             isinstance(reply, list)
             and reply[0] == b"archived"
@@ -781,7 +783,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """
         if count == 0:
             return []
-        key, last = self.keys.run(run_id).log, -1 if count is None else start + count - 1
+        key = self.keys.run(run_id).log
+        last = -1 if count is None else start + count - 1
         return list(
             await self._read(
                 run_id,
@@ -837,7 +840,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """
         if count <= 0:
             return []
-        key, last = self.keys.run(run_id).log, start + count - 1
+        key = self.keys.run(run_id).log
+        last = start + count - 1
         return list(
             self._read_blocking(
                 run_id,
@@ -1010,7 +1014,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             after: Only entries greater than ``prefix + after`` are returned.
             count: The page size.
         """
-        key, end = self.keys.waits, f"({prefix}\x7f"
+        key = self.keys.waits
+        end = f"({prefix}\x7f"
         found, total = await self._calls.read(
             lambda client: (
                 client.pipeline(transaction=False)
@@ -1052,7 +1057,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def revoke_lease(self, owner: str) -> None:
         """End an owner's lease and prevent its renewal for a day."""
-        key, ttl_ms = self.keys.lease(owner), int(LEASE_REVOKED_S * 1000)
+        key = self.keys.lease(owner)
+        ttl_ms = int(LEASE_REVOKED_S * 1000)
         await self._calls.read(lambda client: client.set(key, REVOKED, px=ttl_ms), key, lease=True)
 
     async def lease_alive(self, owner: str) -> bool:
@@ -1079,8 +1085,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Return the recorded retention and the age of each run that has a log or a tombstone."""
         if not run_ids:
             return {}
-        state, keys = await self._calls.loop_state(), list(map(self.keys.core, run_ids))
-        write, found = Write(Op.LIFETIME, run_ids, [Op.LIFETIME] * len(keys), keys), {}
+        state = await self._calls.loop_state()
+        keys = list(map(self.keys.core, run_ids))
+        write = Write(Op.LIFETIME, run_ids, [Op.LIFETIME] * len(keys), keys)
+        found = {}
         for run_id, reply in zip(
             run_ids, map(_raised, await state.writer.submit_all(write)), strict=True
         ):
@@ -1115,7 +1123,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if life is None or life.age_s is not None or run_id in life.retention.holders:
             return
         await self.schedule_sweeps({run_id: life.retention.log_s})
-        fields, state = (life.retention.held_by(run_id).encode(),), await self._calls.loop_state()
+        fields = (life.retention.held_by(run_id).encode(),)
+        state = await self._calls.loop_state()
         await state.writer.submit(one_write(Op.HOLD, run_id, fields, self.keys.core(run_id)))
 
     async def due_sweeps(self, count: int) -> list[str]:

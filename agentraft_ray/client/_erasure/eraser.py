@@ -126,7 +126,9 @@ async def _check_batches(logs: RunLogs, graph: RunGraph, scope: ErasureScope) ->
 async def _check_runs(store: RunStore, graph: RunGraph, scope: ErasureScope) -> list[str]:
     """Reject runs that are in use, note the related runs, and return the unfinished runs."""
     parents = {graph.parents.get(run_id, run_id) for run_id in scope.runs} - scope.runs
-    run_ids, unfinished, lost = sorted(scope.runs | parents), [], set()
+    run_ids = sorted(scope.runs | parents)
+    unfinished = []
+    lost = set()
     for run_id, meta in zip(run_ids, await store.metas(run_ids), strict=True):
         if isinstance(meta, StoreError):
             raise meta

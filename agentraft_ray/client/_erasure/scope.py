@@ -58,7 +58,8 @@ class ErasureScope(msgspec.Struct):
 
     def rows(self) -> dict[str, set[str]]:
         """Return the keys of the rows in each batch that is not erased completely."""
-        found, whole = defaultdict(set), self.batches | self.jobs
+        found = defaultdict(set)
+        whole = self.batches | self.jobs
         for root in filter(None, map(_row_of, self.runs)):
             name, key = root.split(".")
             if name not in whole:

@@ -52,7 +52,8 @@ class _NotifierThread(threading.Thread):
         super().__init__(name="agentraft-notify", daemon=False)
         self.users = weakref.WeakSet[object]()
         self.used_at = time.monotonic()
-        self._key, self._store = key, logs.store
+        self._key = key
+        self._store = logs.store
         self._notifier = Notifier(logs, settings)
         # Unlike `asyncio.run`, this loop still works after the main thread has ended.
         self._loop = EventLoopThread("agentraft-notify-loop")

@@ -74,7 +74,8 @@ class Notifier:
 
     async def _run(self) -> None:
         while True:
-            is_final, started = self._closing.is_set(), time.monotonic()
+            is_final = self._closing.is_set()
+            started = time.monotonic()
             try:
                 if await self.check(is_final=is_final):
                     self.settled_at = started
@@ -105,7 +106,9 @@ class Notifier:
         return all(results)
 
     async def _update(self, url: str, cursor: _Cursor, *, is_final: bool) -> bool:
-        store, stored, settings = self._client.store, self._cursors[url], self._settings
+        store = self._client.store
+        stored = self._cursors[url]
+        settings = self._settings
         body = self._latest.message(cursor.sent, cursor.since, settings.monitor_url)
         if not body:
             return cursor is not self._new or await stored.write(cursor)

@@ -32,7 +32,8 @@ from agentraft_ray.errors import (
 
 _CHUNK_RUNS = 500
 _MAX_LINES = 20
-_REVIEW, _REPAIR = "review", "a service or an operator"
+_REVIEW = "review"
+_REPAIR = "a service or an operator"
 _FAULTS = {"breaker", "outage", "verifier", "poisoned", "rewound"}
 _SETTLED = ("succeeded", "cancelled")  # With on_undecided="fail", a failed run may need a review.
 _STATES = {
@@ -104,7 +105,8 @@ class Snapshot(msgspec.Struct):
         if not lines:
             return ""
         if any(need == _REVIEW for _, need in totals):
-            page, command = "review", "agentraft review"
+            page = "review"
+            command = "agentraft review"
         else:
             page, command = (
                 ("", "agentraft show") if changed else ("batches", "agentraft batch status")
@@ -115,7 +117,8 @@ class Snapshot(msgspec.Struct):
 
 async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snapshot:
     """Read the store. A log is read only if the index of waits and `known` do not suffice."""
-    found, active = Snapshot(), set[str]()
+    found = Snapshot()
+    active = set[str]()
     reviews = await _review_waits(client)
     async for run_ids in _unfinished_runs_and(client, reviews):
         for run_id, meta in await live_metas(client.store, run_ids):
@@ -144,9 +147,11 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
 
 async def _unfinished_runs_and(client: Client, others: Iterable[str]) -> AsyncIterator[list[str]]:
     """Yield chunks of the ids of unfinished runs, and then of the remaining `others`."""
-    before, remaining = None, set(others)
+    before = None
+    remaining = set(others)
     while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
-        before, run_ids = places[-1], [place.run_id for place in places]
+        before = places[-1]
+        run_ids = [place.run_id for place in places]
         remaining.difference_update(run_ids)
         yield run_ids
     run_ids = sorted(remaining, reverse=True)
@@ -186,7 +191,8 @@ async def _parked_run(client: Client, state: RunState) -> SeenRun:
 
 
 async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
-    batch, head = AsyncBatch(client, name), await BatchTable(client.logs, name).head()
+    batch = AsyncBatch(client, name)
+    head = await BatchTable(client.logs, name).head()
     if name.startswith("eval-") and head.pipeline.startswith(JOBS_PIPELINE):
         return None
     # The last rows may have been decided and finished without a driver.

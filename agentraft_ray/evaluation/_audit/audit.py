@@ -98,7 +98,8 @@ class Audit:
         compiled = None if isinstance(client, Client) else client.compiled
         self._client = client if isinstance(client, Client) else client.client
         self._table = BatchTable(self._client.logs, name)
-        self._store, self._reader = SampleStore(self._table), AuditReader(self._client, self._table)
+        self._store = SampleStore(self._table)
+        self._reader = AuditReader(self._client, self._table)
         self._grader = RowGrader(self._client.logs, self._table, compiled)
 
     async def is_drawn(self) -> bool:
@@ -146,7 +147,8 @@ class Audit:
             raise InvalidConfig(f"size must be from 1 to {MAX_SIZE:,}, got {size}.")
         if thresholds is not None and coordinator is None:
             raise InvalidConfig("thresholds require the coordinator (--all-voters).")
-        sample, replayer = await self._store.sample(), None
+        sample = await self._store.sample()
+        replayer = None
         is_new = again or not sample.size
         step = await self._step(sample, step, is_new=is_new)
         if coordinator is not None:
@@ -247,7 +249,8 @@ class Audit:
                 f"a label must be one of right, wrong and unsure, got {label!r:.50}. Pass a "
                 "correct output as value=."
             )
-        logs, labeller = self._client.logs, (plain_text(by, MAX_BY_CHARS), session)
+        logs = self._client.logs
+        labeller = (plain_text(by, MAX_BY_CHARS), session)
         # The label is written to the run and to the sample, so two authors must not overlap.
         if not await claim_item(logs, f"label {run_id}", repr(labeller)):
             raise WaitEnded(f"Another auditor is labelling run {run_id}.", run_id=run_id)
@@ -283,12 +286,16 @@ class Audit:
         labeller: tuple[str, str],
     ) -> None:
         """Send a label's decision, and then store the label, so that a crash loses no decision."""
-        table, positions = self._table, [row.position]
-        [before], was_wrong = await table.entries(positions), row.is_labelled_wrong
-        row.judgment, row.value = judgment, value
+        table = self._table
+        positions = [row.position]
+        [before] = await table.entries(positions)
+        was_wrong = row.is_labelled_wrong
+        row.judgment = judgment
+        row.value = value
         await self._grader.grade(row, before, known)
         corrected = value if row.is_labelled_wrong and row.is_last_step else None
-        run_id, compiled = row.run_id, self._grader.compiled
+        run_id = row.run_id
+        compiled = self._grader.compiled
         if row.is_labelled_wrong or was_wrong:
             made = await self._reader.decision(row, labeller[0])
             if await send_label(self._client, table, before, made, corrected, compiled):
@@ -296,7 +303,9 @@ class Audit:
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             for stored in rows.values():
-                stored.judgment, stored.value, stored.labeller = judgment, value, labeller
+                stored.judgment = judgment
+                stored.value = value
+                stored.labeller = labeller
                 if corrected and row.is_result and stored.uncorrected is None:
                     sample.corrected += before.accepted != BY_HUMAN
                 if corrected and row.is_result:
@@ -322,7 +331,9 @@ class Audit:
                 "the coordinator to Audit."
             )
         given = {text_of_id(key): encoded_answer(answer) for key, answer in answers.items()}
-        known, head, found = await self._store.sample(), await self._table.head(), list[Entry]()
+        known = await self._store.sample()
+        head = await self._table.head()
+        found = list[Entry]()
         async for entries in self._table.scan():
             found += [entry for entry in entries if entry.id is not None and entry.id in given]
         if unknown := given.keys() - {entry.id for entry in found}:
@@ -385,7 +396,8 @@ class Audit:
         # A classifier scores every row with weights that have not seen it.
         models = models_of(verifier)
         may_be_seen = bool(models) and all(model.is_classifier for model in models)
-        cases, trained = [], await TrainedRows.read(self._client.logs, models)
+        cases = []
+        trained = await TrainedRows.read(self._client.logs, models)
         for row in rows:
             if may_be_seen or row.position not in sample.ledger.spent:
                 [entry] = await self._table.entries([row.position])
@@ -404,7 +416,8 @@ class Audit:
         omitted. Without a coordinator, so are the outputs that only its key could judge.
         Call `mark_trained` if a verifier learns from the cases.
         """
-        sample, cases = await self._store.sample(), []
+        sample = await self._store.sample()
+        cases = []
         async for entries in self._table.scan():
             rows = await self._store.rows([entry.position for entry in entries])
             for entry in entries:

@@ -113,7 +113,8 @@ class PolicyOutcomes:
             raise InvalidConfig(f"review_cost must be finite and at least 0, got {review_cost}.")
         if tries < 1:
             raise InvalidConfig(f"tries must be at least 1, got {tries}.")
-        limit, share = float(max_error_rate), risk_of(tries) / len(self.outcomes)
+        limit = float(max_error_rate)
+        share = risk_of(tries) / len(self.outcomes)
         results = tuple(self._result(policy, limit, share) for policy in self.outcomes)
 
         def total(result: PolicyResult) -> float:
@@ -165,7 +166,9 @@ class PolicyOutcomes:
 
 def _passed_after(rows: Sequence[LabelledResult], limit: float, risk: float) -> int | None:
     """Return the number of rows after which the test first passes, or None."""
-    shipped, wrong, required = 0, 0, required_results(0, limit, risk)
+    shipped = 0
+    wrong = 0
+    required = required_results(0, limit, risk)
     for count, (is_shipped, is_wrong, _) in enumerate(rows, 1):
         shipped += is_shipped
         if is_wrong:
@@ -178,7 +181,9 @@ def _passed_after(rows: Sequence[LabelledResult], limit: float, risk: float) -> 
 
 def _more_labels(result: PolicyResult, limit: float, risk: float) -> int | None:
     """Return about how many more labels would certify a policy at its present rates, or None."""
-    size, (wrong, shipped) = result.review.of, (result.wrong.count, result.wrong.of)
+    size = result.review.of
+    wrong = result.wrong.count
+    shipped = result.wrong.of
     for more in range(10, _MAX_FORECAST - size, 10) if wrong < limit * shipped else ():
         factor = 1 + more / size
         if shipped * factor >= required_results(round(wrong * factor), limit, risk):

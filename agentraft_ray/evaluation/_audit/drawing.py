@@ -34,7 +34,8 @@ def _progress_of(head: Head) -> tuple[int, ...]:
 
 def is_outdated(sample: Sample, head: Head) -> bool:
     """Return True if the batch has changed since the draw, other than by the audit itself."""
-    (*old, was_decided), (*new, decided) = sample.progress, _progress_of(head)
+    *old, was_decided = sample.progress
+    *new, decided = _progress_of(head)
     return old != new or not 0 <= decided - was_decided <= sample.corrected
 
 
@@ -50,7 +51,8 @@ class Drawing:
 
     async def start(self, old: Sample, step: str) -> Sample:
         """Replace the sample by an empty sample with an independent order."""
-        table, positions = self.reader.table, list[int]()
+        table = self.reader.table
+        positions = list[int]()
         status = await AsyncBatch(self.reader.client, table.name).status()
         head = await table.head()
         async for entries in table.scan():
@@ -64,11 +66,18 @@ class Drawing:
         async def replace(sample: Sample, _: object) -> Sample:
             # The user may discard a sample because of its labels, even without a test.
             sample.ledger.tries += sample.has_labels
-            sample.ledger.tested, sample.has_labels = None, False
-            sample.id, sample.step, sample.order, sample.size = secrets.token_hex(8), step, order, 0
-            sample.version, sample.progress = head.version, _progress_of(head)
+            sample.ledger.tested = None
+            sample.has_labels = False
+            sample.id = secrets.token_hex(8)
+            sample.step = step
+            sample.order = order
+            sample.size = 0
+            sample.version = head.version
+            sample.progress = _progress_of(head)
             sample.is_whole = head.is_read and not (status.pending or status.running)
-            sample.digests, sample.candidates, sample.corrected = {}, None, len(head.unchecked)
+            sample.digests = {}
+            sample.candidates = None
+            sample.corrected = len(head.unchecked)
             sample.ledger.measure(version=head.version)
             return sample
 
@@ -78,7 +87,8 @@ class Drawing:
         self, known: Sample, replayer: Replayer, thresholds: Sequence[float] | None
     ) -> None:
         """Fix the step and thresholds that the sample tests, or check that they are unchanged."""
-        name, tested = self.reader.table.name, replayer.thresholds(thresholds)
+        name = self.reader.table.name
+        tested = replayer.thresholds(thresholds)
         if not known.is_whole:
             raise InvalidConfig(
                 f"For an error bound, batch {name!r} must have run all rows before it is sampled. "
@@ -87,7 +97,8 @@ class Drawing:
 
         async def fix(sample: Sample, _: object) -> None:
             if not sample.digests:
-                sample.digests, sample.thresholds = replayer.digests, tested
+                sample.digests = replayer.digests
+                sample.thresholds = tested
                 sample.ledger.measure(**replayer.subject(tested))
             is_other = thresholds is not None and tested != sample.thresholds
             changed = changed_parts(sample.digests, replayer.digests)
@@ -101,7 +112,8 @@ class Drawing:
 
     async def extend(self, known: Sample, size: int | None) -> None:
         """Draw the missing rows, and compare all rows with their current known answers."""
-        table, head = self.reader.table, await self.reader.table.head()
+        table = self.reader.table
+        head = await self.reader.table.head()
         size = min(max(size or known.size or _SIZE, known.size), len(known.order))
         if size > known.size and head.version != known.version:
             raise InvalidConfig(f"The pipeline has changed since the sample was drawn. {_REDRAW}")
@@ -122,11 +134,13 @@ class Drawing:
 
     async def replay(self, replayer: Replayer) -> None:
         """Complete the samples of each row that may certify, and replay the policies on them."""
-        sample, head = await self.store.sample(), await self.reader.table.head()
+        sample = await self.store.sample()
+        head = await self.reader.table.head()
         fresh = [at for at in sample.positions if at not in sample.ledger.spent]
         rows = [row for row in (await self.store.rows(fresh)).values() if row.results is None]
         new = [row for row in rows if changed_parts(row.digests, sample.digests)]
-        finished, has_answers = itertools.count(1), head.settings.answer_column is not None
+        finished = itertools.count(1)
+        has_answers = head.settings.answer_column is not None
 
         async def record(row: AuditRow, entry: Entry) -> None:
             await replayer.record(row, entry, has_answers=has_answers)
@@ -172,8 +186,11 @@ class Drawing:
 
         async def save(sample: Sample, rows: dict[int, AuditRow]) -> None:
             if (stored := rows.get(row.position)) is not None and stored.results is None:
-                row.judgment, row.value, row.answer = stored.judgment, stored.value, stored.answer
-                row.labeller, row.uncorrected = stored.labeller, stored.uncorrected
+                row.judgment = stored.judgment
+                row.value = stored.value
+                row.answer = stored.answer
+                row.labeller = stored.labeller
+                row.uncorrected = stored.uncorrected
                 rows[row.position] = row
                 if row.results:
                     await self.grader.grade(row, entry, sample)

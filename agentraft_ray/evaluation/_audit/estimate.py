@@ -45,7 +45,9 @@ class ErrorBreakdown:
 
 def breakdown_of(rows: Sequence[tuple[Grades, bytes | None]]) -> ErrorBreakdown:
     """Count the errors, given each row's grades and the digest of its shipped output or None."""
-    fields, sizes, misses = Counter[str](), Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+    fields = Counter[str]()
+    sizes = Counter[tuple[str, str]]()
+    misses = Counter[tuple[str, str]]()
     for grades, output in rows:
         wrong = grades.wrong.get(output or b"", [])
         fields.update(filter(None, wrong))

@@ -142,7 +142,8 @@ class _Comparison:
         return Grades(wrong, dict(_classes(expected, ())), has_value=True, is_final=is_final)
 
     def _wrong_fields(self, output: Any, expected: Any) -> list[str]:
-        node, key = Comparer(self.task, is_typed=False).of_output, self.step.key
+        node = Comparer(self.task, is_typed=False).of_output
+        key = self.step.key
         try:
             return list(_differences(node(output, key), node(expected, key), ()))
         except Exception:  # noqa: BLE001 - as in a vote, a value that a key fails on is unusable

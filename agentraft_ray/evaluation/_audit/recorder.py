@@ -79,7 +79,9 @@ class _WithoutEffects(TrialInterceptor):
 
     def __init__(self, earlier: dict[str, bytes], stored: Sequence[StoredReply] = ()) -> None:
         super().__init__(Safety(allowed=None))
-        self.is_quiet, self.has_effect, self._earlier = True, False, earlier
+        self.is_quiet = True
+        self.has_effect = False
+        self._earlier = earlier
         self.stored = dict(enumerate(stored))  # By attempt.
         self.supplies_samples = bool(stored)
 
@@ -108,7 +110,8 @@ class VoteRecorder:
 
     def __init__(self, compiled: CompiledPipeline, position: int) -> None:
         pipeline = compiled.pipeline
-        self.position, self.step = position, pipeline.block[position]
+        self.position = position
+        self.step = pipeline.block[position]
         assert self.step.vote is not None
         self.vote = self.step.vote
         if uses_fleet(compiled.verifier_of(position)):
@@ -152,7 +155,9 @@ class VoteRecorder:
         Raises:
             InvalidConfig: The step has an effect, or a service or the budget stopped a sample.
         """
-        draws, outputs, seats = [], dict[bytes, bytes](), Counter[str]()
+        draws = []
+        outputs = dict[bytes, bytes]()
+        seats = Counter[str]()
         for chain, sandbox in zip(self._chains, self._sandboxes, strict=True):
             [voter] = chain[0]
             replies = [stored.get((voter, seats[voter] + retry)) for retry in range(len(chain))]
@@ -200,7 +205,8 @@ class VoteRecorder:
             Stage(0, tuple(seat.voter for seat in stage.seats), stage.margin),
             [(seat.voter, usable[seat.number]) for seat in stage.seats[: stage.drawn]],
         )
-        function, limits = self._compiled.functions[self.position], self._compiled.limits
+        function = self._compiled.functions[self.position]
+        limits = self._compiled.limits
         count = await user_threads.run(
             count_fields, ballots, function, task, limits.max_payload_bytes
         )
@@ -224,7 +230,10 @@ class VoteRecorder:
 
     def _draws(self, run: SandboxRun, outputs: dict[bytes, bytes]) -> list[Draw]:
         """Return the sample of each stage that has ended."""
-        draws, draw, step, recording = [], Draw(), len(self.earlier), run.recording
+        draws = []
+        draw = Draw()
+        step = len(self.earlier)
+        recording = run.recording
         of_children = FREE
         for position, record in enumerate(recording.records):
             match record:
@@ -262,7 +271,8 @@ class VoteRecorder:
                     )
                 case _:
                     continue
-            draw, of_children = Draw(), FREE
+            draw = Draw()
+            of_children = FREE
         return draws
 
 

@@ -80,9 +80,11 @@ class AuditReader:
         result = entry.result
         run_id = self.table.run_id(entry, result.generation if result else None)
         row = AuditRow(entry.position, entry.content, sample.id, run_id, sample.step)
-        output, replies = result.output if result else None, []
+        output = result.output if result else None
+        replies = []
         if (log := await self._log(row)) is not None:
-            plan, replies = log.state.plan, log.replies
+            plan = log.state.plan
+            replies = log.replies
             row.step = row.step or plan.name(plan.size - 1)
             row.shape = b"" if log.index is None else plan.step(log.index).shape
             row.is_last_step = log.index == plan.size - 1
@@ -120,7 +122,8 @@ class AuditReader:
 
     async def decision(self, row: AuditRow, by: str) -> HumanDecision:
         """Return the decision of a row's label. Only a wrong output binds later runs."""
-        data, inputs = row.outputs[row.shown], b""
+        data = row.outputs[row.shown]
+        inputs = b""
         if (log := await self._log(row)) is not None and log.index is not None:
             inputs = log.state.context_digest(log.index)
         return HumanDecision(
@@ -138,7 +141,8 @@ class AuditReader:
 
     async def item(self, row: AuditRow) -> AuditItem:
         """Return the item of a row that has an output."""
-        [entry], data = await self.table.entries([row.position]), row.outputs[row.shown]
+        [entry] = await self.table.entries([row.position])
+        data = row.outputs[row.shown]
         log = await self._log(row)
         given = f"The run has expired. The id of its row is {entry.id}."
         if log:
@@ -209,7 +213,8 @@ class AuditReader:
 
 def _located_request(log: StepLog, entry: Entry, output: bytes) -> VerifyInput:
     """Return a verifier's request with the latest locations of its files. It keeps the run's id."""
-    request, inputs = log.request(output), decode_output(entry.located(log.state.task).inputs)
+    request = log.request(output)
+    inputs = decode_output(entry.located(log.state.task).inputs)
     return replace(request, task=replace(request.task, inputs=inputs))
 
 
@@ -240,15 +245,20 @@ def _inherit(row: AuditRow, old: AuditRow) -> None:
     if row.content != old.content or not is_same_step:
         return
     if (row.shown, row.effects) == (old.shown, old.effects):
-        row.judgment, row.value, row.labeller = old.judgment, old.value, old.labeller
+        row.judgment = old.judgment
+        row.value = old.value
+        row.labeller = old.labeller
         # Keep the grades for a process without the pipeline. Its key may have changed.
-        row.outputs, row.graded = old.outputs, old.graded
+        row.outputs = old.outputs
+        row.graded = old.graded
         row.grades = old.grades and structs.replace(old.grades, is_final=False)
     elif old.value and row.shown and not row.effects:
         values = (decode_output(data) for data in (old.value, row.outputs[row.shown]))
         row.value = old.value if len({*map(canonical_bytes, values)}) == 1 else None
     if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
-        row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
+        row.draws = old.draws
+        row.digests = old.digests
+        row.fleet = old.fleet
         row.is_older = old.is_older
         for data in old.outputs.values():
             row.add(data)

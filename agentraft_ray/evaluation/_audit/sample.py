@@ -107,7 +107,8 @@ class Sample(msgspec.Struct):
         therefore counts for the sample up to its row, or else for the whole batch.
         """
         ranks = {position: rank for rank, position in enumerate(self.positions, 1)}
-        seen, last = self.ledger.seen, max((ranks.get(at, 0) for at in positions), default=0)
+        seen = self.ledger.seen
+        last = max((ranks.get(at, 0) for at in positions), default=0)
         seen.listed.update(self.order[:last])
         self.has_labels |= last > 0
         if not all(position in seen for position in positions):
@@ -258,7 +259,8 @@ class SampleStore:
         """
 
         async def write(transaction: Transaction) -> T:
-            sample, rows = await self.sample(), await self.rows(positions)
+            sample = await self.sample()
+            rows = await self.rows(positions)
             if sample.id != known.id:
                 raise InvalidConfig("Another process has drawn a sample. Repeat the command.")
             before = _encoded(sample, rows)

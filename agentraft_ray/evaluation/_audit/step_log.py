@@ -118,14 +118,13 @@ async def read_step(client: Client, run_id: str, name: str, *, first_pass: bool 
     if step is None:
         return log
     ancestors = sorted(state.plan.ancestors(step))
-    reader, traces = (
-        _Reader(step, {*ancestors}),
-        CallReader(logs.store, logs.cipher, run_id),
-    )
+    reader = _Reader(step, {*ancestors})
+    traces = CallReader(logs.store, logs.cipher, run_id)
     async for after, record in logs.replay(run_id, reader.take):
         if first_pass:
             reader.stop_if_uncovered(after, record)
-        log.first_version, log.last_version = log.first_version or reader.version, reader.version
+        log.first_version = log.first_version or reader.version
+        log.last_version = reader.version
     log.versions = reader.versions
     if not all(at in reader.earlier if first_pass else state.is_committed(at) for at in ancestors):
         return log
@@ -176,7 +175,8 @@ class _Reader:
         self.version = ""
         self.replies: list[tuple[Payload | None, StoredReply]] = []
         self._has_ended = False
-        self._step, self._ancestors = step, ancestors
+        self._step = step
+        self._ancestors = ancestors
         self._reported: dict[int, Cost] = defaultdict(lambda: FREE)
 
     def take(self, state: RunState, record: Record) -> None:

@@ -48,7 +48,8 @@ def content_keys(tasks: Sequence[Task], id_columns: Collection[str | None] = ())
     The content omits ids, unless nothing else distinguishes the rows. Beside varied text, any
     column of mostly distinct numbers or codes counts as an id. Case and spacing are ignored.
     """
-    rows, tables = list(map(_cells, tasks)), dict[frozenset[str], list[_Cells]]()
+    rows = list(map(_cells, tasks))
+    tables = dict[frozenset[str], list[_Cells]]()
     for row in rows:
         tables.setdefault(frozenset(row), []).append(row)
     columns = {names: content_columns(one, id_columns) for names, one in tables.items()}
@@ -148,7 +149,8 @@ async def add_rows(logs: RunLogs, keys: Sequence[str]) -> None:
 
 async def add_batch(logs: RunLogs, table: BatchTable, positions: Container[int]) -> None:
     """Durably mark the rows of a batch at these positions, unless their logs have expired."""
-    tasks, ids = [], [(await table.head()).settings.id_column]
+    tasks = []
+    ids = [(await table.head()).settings.id_column]
     async for entries in table.scan():
         for entry in (one for one in entries if one.has_run and one.position in positions):
             with suppress(RunExpired, RunNotFound):

@@ -64,7 +64,8 @@ class Confusion:
             yield from shuffled((it for it in found if it != word), self._context.random)
 
     def __call__(self, part: Part, context: FaultContext) -> Iterator[Any]:
-        value, kind = part.value, type(part.value)
+        value = part.value
+        kind = type(part.value)
         if kind not in _SCALARS or parse_json(value) is not None:
             return
         if not is_prose(value):
@@ -72,7 +73,8 @@ class Confusion:
             same_field = (it.value for it in self._leaves if it.key in keys and not it.is_whole)
             others = dict.fromkeys(it for it in same_field if type(it) is kind and it != value)
             yield from shuffled(others, context.random)
-        text, parse = str(value), getattr(kind, "fromisoformat", kind)
+        text = str(value)
+        parse = getattr(kind, "fromisoformat", kind)
         for match in shuffled(_WORD.finditer(text), context.random):
             for word in self._similar(match[0]):
                 with suppress(ValueError, ArithmeticError):

@@ -53,21 +53,21 @@ class Detector:
 
     async def _is_outvoted(self, injection: Injection) -> bool:
         """Return True if a changed output needs the agreement of voters who had another answer."""
-        step, clean = injection.site.step, self._clean
+        step = injection.site.step
+        clean = self._clean
         tally = clean.commit(step).certificate.tally
         if self.plan.step(step).stage(tally.stage if tally else 0).margin < 2:
             return False
-        function, task = (
-            self._compiled.functions[step % self.plan.width],
-            task_copy(clean.state.task),
-        )
+        function = self._compiled.functions[step % self.plan.width]
+        task = task_copy(clean.state.task)
         return await key_of(injection.data, function, task) != await key_of(
             clean.output(step), function, task
         )
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether a guard detected the faulty arguments that were injected into a run."""
-        verdicts, spent = run.interceptor.verdicts, run.spent.view()
+        verdicts = run.interceptor.verdicts
+        spent = run.spent.view()
         if verdicts is None:
             return TrialRun(
                 outcome="inconclusive",
@@ -101,7 +101,8 @@ class Detector:
 
         Return the verdicts that did not pass, and the total cost.
         """
-        alarms, cost = [], FREE
+        alarms = []
+        cost = FREE
         for step in self._clean.reverified:
             verdict = await self._verdict(step, self._clean.output(step))
             alarms += [] if verdict.passed else [_catch(verdict, self.plan.name(step))]
@@ -109,15 +110,14 @@ class Detector:
         return alarms, cost
 
     async def _verdict(self, step: int, data: bytes) -> VerificationResult:
-        compiled, clean, timeout_s = (
-            self._compiled,
-            self._clean,
-            self._compiled.plan.policies.verifier_timeout_s,
-        )
+        compiled = self._compiled
+        clean = self._clean
+        timeout_s = self._compiled.plan.policies.verifier_timeout_s
 
         def request() -> VerifyInput:
             output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
-            task, attempt = task_copy(clean.state.task), clean.commit(step).certificate.attempt
+            task = task_copy(clean.state.task)
+            attempt = clean.commit(step).certificate.attempt
             return VerifyInput(
                 task,
                 compiled.pipeline.steps[step],
@@ -138,7 +138,8 @@ async def verdict_on(
     hosted: HostedPipeline,
 ) -> VerificationResult:
     """Return the verdict of a step's verifier outside a run, within the row's rate limits."""
-    row, timeout_s = current_limits.get(), compiled.plan.policies.verifier_timeout_s
+    row = current_limits.get()
+    timeout_s = compiled.plan.policies.verifier_timeout_s
     limits = None if row is None else LimitScope(compiled.rate_limits, row.permits, row.is_batch)
     try:
         async with asyncio.timeout(timeout_s):

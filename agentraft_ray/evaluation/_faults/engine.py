@@ -290,11 +290,14 @@ async def evaluate(
     if store in (None, "memory") and cluster is None:
         store = InMemoryCheckpointStore()  # It must outlast the confirmation of a tool.
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
-    stored, batch = StoredRuns(source, _directly) if source else None, ""
+    stored = StoredRuns(source, _directly) if source else None
+    batch = ""
     if isinstance(tasks, Batch | AsyncBatch):
         if run_ids:
             raise InvalidConfig("runs must be empty if tasks is a batch. Pass only one of them.")
-        stored, batch, tasks = StoredRuns(*store_access(tasks)), tasks.name, ()
+        stored = StoredRuns(*store_access(tasks))
+        batch = tasks.name
+        tasks = ()
     campaign = Campaign(
         tasks=tasks,
         columns={"id_column": id_column, "answer_column": answer_column, "goal": goal},
@@ -338,7 +341,8 @@ def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[
 
 def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
     """Return the given faults, or the default faults for None. Raises InvalidConfig."""
-    found, known = [], {**FAULTS, **OPTIONAL_FAULTS}
+    found = []
+    known = {**FAULTS, **OPTIONAL_FAULTS}
     for entry in (
         FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults
     ):
@@ -455,21 +459,26 @@ class _Driver:
         deploy: Callable[..., Coordinator],
         coordinators: AsyncExitStack,
     ) -> None:
-        self._experiment, self._campaign, self._compiled = experiment, campaign, compiled
-        self._deploy, self._coordinators = deploy, coordinators
+        self._experiment = experiment
+        self._campaign = campaign
+        self._compiled = compiled
+        self._deploy = deploy
+        self._coordinators = coordinators
         self._name = f"eval-{campaign.name}-{_identity_of(experiment, compiled).hex()[:8]}"
         self._allowed = None if campaign.confirm is True else experiment.safety.allowed
         self._coordinator = self._new_coordinator()
         self._incomplete = ""
 
     async def run(self, stored: StoredRuns | None) -> Evaluation:
-        experiment, client = self._experiment, self._coordinator.client
+        experiment = self._experiment
+        client = self._coordinator.client
         stored = stored or StoredRuns(client, self._coordinator.connection.call)
         stored.check_encryption(client)
         cipher = (
             client if isinstance(stored.client.logs.cipher, NoCipher) else stored.client
         ).logs.cipher
-        cases, results = Spooled(Case, cipher), Results(experiment, self._compiled, cipher)
+        cases = Spooled(Case, cipher)
+        results = Results(experiment, self._compiled, cipher)
         async for case in self._cases(stored):
             cases.extend([case])
         errors = await self._errors(stored)
@@ -482,7 +491,8 @@ class _Driver:
         notes = await self._open(stored)
         await stored.check_erased(self._campaign.name)
 
-        first, few = dict[int, TaskResult](), range(min(len(cases), _FIRST_TASKS))
+        first = dict[int, TaskResult]()
+        few = range(min(len(cases), _FIRST_TASKS))
         async for index, result in self._run(few, lambda at: replace(cases[at], is_lender=True)):
             if result.undeclared:
                 raise InvalidConfig(result.clean.skipped)
@@ -490,7 +500,8 @@ class _Driver:
         lending_runs = [case.task_id for case in cases[: len(few)] if case.recording]
 
         def with_loans(index: int) -> Case:
-            case, own = cases[index], first.get(index)
+            case = cases[index]
+            own = first.get(index)
             lent = [first[at].values for at in sorted(first) if at != index and first[at].values]
             others = Random(case.task_id).sample(lent, min(len(lent), _OTHER_TASKS))
             runs = sorted({*lending_runs, *([case.task_id] if case.recording else [])})
@@ -522,7 +533,8 @@ class _Driver:
         return evaluation
 
     async def _cases(self, stored: StoredRuns) -> AsyncIterator[Case]:
-        campaign, compiled = self._campaign, self._compiled
+        campaign = self._campaign
+        compiled = self._compiled
         await stored.call(stored.client.store.open())
         for run_id in map(check_run_id, campaign.runs):
             yield await stored.case(run_id, compiled.plan)
@@ -532,7 +544,8 @@ class _Driver:
         settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
         read = partial(RowReader, needs_goal=compiled.needs_goal)
         reader = await user_threads.run(read, campaign.tasks, settings, compiled.limits)
-        numbers, taken = itertools.count(1), set(stored.run_ids)
+        numbers = itertools.count(1)
+        taken = set(stored.run_ids)
         async for rows in reader.chunks(b""):
             for row, number in zip(rows, numbers, strict=False):
                 if row.task is None or row.id in taken:
@@ -542,12 +555,15 @@ class _Driver:
 
     async def _errors(self, stored: StoredRuns) -> list[Case]:
         """Return a case for each labelled wrong output. Those of one task are adjacent."""
-        given, batch, compiled = self._campaign.errors, self._campaign.batch, self._compiled
+        given = self._campaign.errors
+        batch = self._campaign.batch
+        compiled = self._compiled
         if self._experiment.trial or self._experiment.dry_run:
             return []
         origin = "the given cases"
         if isinstance(given, str | Path):
-            origin, given = Path(given).name, await user_threads.run(read_cases, given)
+            origin = Path(given).name
+            given = await user_threads.run(read_cases, given)
         found = [(origin, case) for case in given if not case.is_right]
         if batch:
             origin = f"the labelled rows of batch {batch}"
@@ -577,7 +593,10 @@ class _Driver:
                 pending[row_id] = index
                 yield Task(f"Evaluate task {case.task_id}", {"case": data}, row_id)
 
-        batch, reason, ended, again = self._batch(rows()), "", 0, []
+        batch = self._batch(rows())
+        reason = ""
+        ended = 0
+        again = []
         # A resumed batch would report its later rounds as unread if the first one ran again.
         few = [task.id for task in rows()] if len(indexes) <= _FIRST_TASKS else []
         if not few or len(await batch.rows(ids=few, status="succeeded", refresh=False)) < len(few):
@@ -586,7 +605,8 @@ class _Driver:
         ids = iter(pending)
         while page := list(itertools.islice(ids, _PAGE_ROWS)):
             for row in await batch.rows(ids=page, status=["succeeded", "failed"], refresh=False):
-                ended, index = ended + 1, pending[row.id or ""]
+                ended = ended + 1
+                index = pending[row.id or ""]
                 if row.status == "failed":
                     yield index, TaskResult.unusable(case_at(index).task_id, row.reason)
                 elif (result := unpacked(row.output, TaskResult)).undeclared and self._confirm(
@@ -604,7 +624,8 @@ class _Driver:
             yield found
 
     def _check_answers(self, cases: Sequence[Case]) -> None:
-        column, scorer = self._campaign.columns["answer_column"], self._experiment.scorer
+        column = self._campaign.columns["answer_column"]
+        scorer = self._experiment.scorer
         needs_answers = column or "answer" in scorer_parameters(scorer)
         if cases and needs_answers and all(case.answer is None for case in cases):
             raise InvalidConfig(
@@ -614,7 +635,9 @@ class _Driver:
 
     def _confirm_start(self, stored: StoredRuns, *, has_tasks: bool) -> None:
         """Raise InvalidConfig unless the evaluation and the tools known so far are confirmed."""
-        experiment, confirm, tools = self._experiment, self._campaign.confirm, set[str]()
+        experiment = self._experiment
+        confirm = self._campaign.confirm
+        tools = set[str]()
         if experiment.mode == "full" or has_tasks or experiment.unprotected:
             steps = self._compiled.pipeline.block
             tools = stored.tools.union(*(getattr(it.fn, "undeclared_tools", ()) for it in steps))
@@ -659,7 +682,8 @@ class _Driver:
         return coordinator
 
     def _batch(self, rows: Iterable[Task] | None = None) -> AsyncBatch:
-        budget, max_concurrency = self._campaign.budget or Budget(), self._campaign.max_concurrency
+        budget = self._campaign.budget or Budget()
+        max_concurrency = self._campaign.max_concurrency
         return self._coordinator.batch(
             rows, name=self._name, budget=budget, max_concurrency=max_concurrency
         ).aio
@@ -672,7 +696,9 @@ class _Driver:
 
         A finished batch is replaced. A batch expires with the first stored run that it copies.
         """
-        client, call, notes = self._coordinator.client, self._coordinator.connection.call, []
+        client = self._coordinator.client
+        call = self._coordinator.connection.call
+        notes = []
         with suppress(BatchNotFound):
             status = await self._batch().status()
             if (await call(self._table().read([_FINISHED])))[1]:

@@ -22,7 +22,8 @@ def excerpt(value: Any) -> str:
 
 def excerpts(before: Any, after: Any) -> tuple[str, str]:
     """Return the parts of two values around their first difference."""
-    first, other = _text(before), _text(after)
+    first = _text(before)
+    other = _text(after)
     start = 0
     if max(len(first), len(other)) > _MAX_CHARS:
         common = bisect_left(

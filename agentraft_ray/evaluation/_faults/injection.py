@@ -190,7 +190,8 @@ class TrialInterceptor:
 
         Without `Safety.world`, the step builds its own world, and `note_replay` fills it.
         """
-        world, clean = self.safety.world, self.clean
+        world = self.safety.world
+        clean = self.clean
         if world is not None and inspect.isawaitable(built := world()):
             await built
         if clean is None or not clean.simulated:
@@ -226,7 +227,8 @@ class TrialInterceptor:
         if ctx.run_id == self.run_id and ctx.step_name not in self._started:
             self._started.add(ctx.step_name)
             if self._has_rejoined(ctx):
-                self.rejoined_at, self._is_stopped = ctx.step_name, True
+                self.rejoined_at = ctx.step_name
+                self._is_stopped = True
         if self._is_stopped or (self._stops_at_guard and not self._is_at_step(ctx)):
             raise NonRetryableError("the evaluation has ended this run")
         if injection is None or injection.site.call is not None or not self._is_at_step(ctx):
@@ -238,7 +240,8 @@ class TrialInterceptor:
             self.is_injected = True
             if injection.disruption is not None:
                 raise _error_of(injection.disruption, ctx.step_name)
-            self._attempt, self.replayed = (ctx.lineage, ctx.attempt), self.skipped_cost
+            self._attempt = (ctx.lineage, ctx.attempt)
+            self.replayed = self.skipped_cost
             ctx.add_cost(self.skipped_cost, is_extra=True)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
@@ -257,22 +260,27 @@ class TrialInterceptor:
         if ctx.sample and injection.site.kind == "step_output":
             return data
         if not self.is_injected:
-            self.is_injected, self._attempt, self._data = True, (ctx.lineage, ctx.attempt), data
+            self.is_injected = True
+            self._attempt = (ctx.lineage, ctx.attempt)
+            self._data = data
             with suppress(OutputMismatch, OutputNotEncodable):
                 if (changed := injection.change(output_type.decode(data))) is not NOT_APPLICABLE:
                     self._data = output_type.encode(changed, "typed")
             if self._data == data:
-                self.is_applicable, self._is_stopped = False, True
+                self.is_applicable = False
+                self._is_stopped = True
         return self._data if self._attempt == (ctx.lineage, ctx.attempt) else data
 
     def _has_rejoined(self, ctx: StepContext) -> bool:
         """Return True if a step starts after the fault with the clean outputs and effects."""
-        clean, injection = self.clean, self.injection
+        clean = self.clean
+        injection = self.injection
         if clean is None or injection is None or not self.is_injected:
             return False
         if any(map(self.simulates, self.safety.stubs)):
             return False
-        site, position = injection.site, clean.junctions.get(ctx.step_name, 0)
+        site = injection.site
+        position = clean.junctions.get(ctx.step_name, 0)
         if position <= site.step or any(
             encode_output(ctx.outputs[clean.state.plan.name(step)]) != clean.output(step)
             for step in (site.step, *range(position))
@@ -310,7 +318,8 @@ class TrialInterceptor:
             received = {name: _like(checked.get(name), value) for name, value in changed.items()}
         except OutputMismatch:
             # The framework would have rejected these arguments before the guard saw them.
-            self.is_applicable, self._is_stopped = False, True
+            self.is_applicable = False
+            self._is_stopped = True
             return None
         self.is_injected = True
         self._typed = {name: (value, received[name]) for name, value in changed.items()}
@@ -335,7 +344,8 @@ class TrialInterceptor:
 
     async def result(self, call: InterceptedCall) -> Substitute | None:
         """Return a substitute result for a call, or None to run its function."""
-        trace, is_effect = call.spec.trace, call.is_effect
+        trace = call.spec.trace
+        is_effect = call.is_effect
         if self._is_stopped or (
             self._stops_at_guard
             and trace is not None
@@ -381,7 +391,8 @@ class TrialInterceptor:
 
     def _child_result(self, call: InterceptedCall) -> Substitute | None:
         """Return the clean result of a child's call that the fault cannot have influenced."""
-        ctx, child = call.ctx, self.injection.site.child if self.injection else None
+        ctx = call.ctx
+        child = self.injection.site.child if self.injection else None
         key = ctx.run_id, ctx.step_name, call.scope.path, call.spec.arguments
         record = self._child_calls.pop(key, None)
         if child is None or record is None or record.details is None or call.scope.is_in_guard:
@@ -406,7 +417,8 @@ class TrialInterceptor:
         return self.is_injected or self._refusals > 0
 
     def _is_at_step(self, ctx: StepContext) -> bool:
-        clean, injection = self.clean, self.injection
+        clean = self.clean
+        injection = self.injection
         if clean is None or injection is None:
             return False
         run = clean if injection.site.child is None else injection.site.child[0]
@@ -429,7 +441,8 @@ class TrialInterceptor:
         await call.abort(NonRetryableError("the evaluation has ended this run"))
 
     async def _changed_result(self, call: InterceptedCall, injection: Injection) -> Substitute:
-        record, output_type = injection.site.call, call.spec.output_type
+        record = injection.site.call
+        output_type = call.spec.output_type
         assert record is not None
         assert record.details is not None
         assert injection.change is not None
@@ -451,12 +464,10 @@ class TrialInterceptor:
             if value is NOT_APPLICABLE:
                 self.is_applicable = False
                 await self._stop(call)
-            changed, view = (
-                call.encode(
-                    value if output_type is not None else _as_recorded(value, injection.before)
-                ),
-                None,
+            changed = call.encode(
+                value if output_type is not None else _as_recorded(value, injection.before)
             )
+            view = None
         self.is_injected = True
         self._charge(call, record)
         return Substitute(changed, view)
@@ -485,7 +496,8 @@ class TrialInterceptor:
         return None
 
     async def _stub(self, call: InterceptedCall) -> Substitute:
-        trace, output_type = call.spec.trace, call.spec.output_type
+        trace = call.spec.trace
+        output_type = call.spec.output_type
         if trace is None or trace.name not in self.safety.stubs:
             return Substitute(
                 call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation))

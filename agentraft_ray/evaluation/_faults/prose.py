@@ -250,7 +250,8 @@ def change_name(text: str, random: Random, known: Sequence[str]) -> Iterator[str
 
 def other_name(old: str, text: str, random: Random, known: Sequence[str]) -> str:
     """Return a name with as many words as `old`, none of which occurs in `text`."""
-    size, used = len(old.split()), text.casefold()
+    size = len(old.split())
+    used = text.casefold()
     unused = [
         name
         for name in known
@@ -322,7 +323,8 @@ def drop_item(text: str, random: Random) -> Iterator[str]:
     items = list(_BULLET.finditer(text))
     for position in shuffled(range(len(items) if len(items) > 1 else 0), random):
         item = items[position]
-        rest, offset = text[item.end() :], item.end()
+        rest = text[item.end() :]
+        offset = item.end()
         following = (
             (later for later in items[position + 1 :] if later[2] and later[1] == item[1])
             if item[2]

@@ -44,7 +44,8 @@ class WrongOutput(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, case: LabelledCase, number: int, population: str, plan: Plan) -> WrongOutput:
-        request, step = case.request, case.request.step.name
+        request = case.request
+        step = case.request.step.name
         if step == _UNNAMED and plan.index_of(step) is None:
             step = plan.name(plan.size - 1)
         return cls(
@@ -68,7 +69,9 @@ class _Supplier(TrialInterceptor):
 
     def __init__(self, safety: Safety, outputs: dict[str, bytes], step: str) -> None:
         super().__init__(safety)
-        self.is_quiet, self._outputs, self._step = True, outputs, step
+        self.is_quiet = True
+        self._outputs = outputs
+        self._step = step
 
     def output(self, ctx: StepContext) -> bytes | None:
         super().output(ctx)
@@ -86,14 +89,19 @@ class ErrorReplay:
     """
 
     def __init__(self, compiled: CompiledPipeline, task: Task, error: WrongOutput) -> None:
-        plan, given = compiled.plan, {**error.history, error.step: error.output}
+        plan = compiled.plan
+        given = {**error.history, error.step: error.output}
         if (step := plan.index_of(error.step)) is None:
             raise InvalidConfig(f"the pipeline has no step {error.step!r}.")
-        self._compiled, self._task, self._error, self._step = compiled, task, error, step
+        self._compiled = compiled
+        self._task = task
+        self._error = error
+        self._step = step
         self._values: dict[str, Any] = {}
         self._outputs: dict[str, bytes] = {}
         for position in (*sorted(plan.ancestors(step)), step):
-            name, kind = plan.name(position), compiled.output_types[position % plan.width]
+            name = plan.name(position)
+            kind = compiled.output_types[position % plan.width]
             if name not in given:
                 raise InvalidConfig(f"the history of the case lacks the step {name!r}.")
             self._values[name] = _typed(given[name], kind)
@@ -107,12 +115,11 @@ class ErrorReplay:
 
     async def verify(self) -> TrialRun:
         """Return the outcome at the step's own verifier, which receives the recorded calls."""
-        compiled, (*history, (name, output)) = self._compiled, self._values.items()
+        compiled = self._compiled
+        *history, (name, output) = self._values.items()
         calls = tuple(map(TracedCall.from_dict, decode_output(self._error.calls)))
-        step, timeout_s = (
-            compiled.pipeline.steps[self._step],
-            compiled.plan.policies.verifier_timeout_s,
-        )
+        step = compiled.pipeline.steps[self._step]
+        timeout_s = compiled.plan.policies.verifier_timeout_s
         request = VerifyInput(self._task, step, output, history, 0, timeout_s, calls=calls)
         verdict = await verdict_on(compiled, self._step, lambda: request, HostedPipeline(compiled))
         return outcome_of(verdict, name, verdict.cost.view())
@@ -135,7 +142,8 @@ class ErrorReplay:
 
     async def outcome(self, run: SandboxRun) -> TrialRun:
         """Return whether a vote or a later check has kept the output from shipping."""
-        entries, name = run.recording.entries, self._error.step
+        entries = run.recording.entries
+        name = self._error.step
         if run.result.success and await self._is_same(run.recording.output(self._step)):
             return TrialRun(outcome="missed")  # A later stage or a retry may repeat the error.
         if is_outvoted(entries, name):
@@ -174,7 +182,8 @@ class ErrorReplay:
 
     def _effect_after_error(self, run: SandboxRun) -> str:
         """Return the name of an effect whose step could read the wrong output, or ""."""
-        recording, plan = run.recording, self._compiled.plan
+        recording = run.recording
+        plan = self._compiled.plan
         commits = [
             position
             for position, record in enumerate(recording.records)

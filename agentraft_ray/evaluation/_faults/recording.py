@@ -210,7 +210,8 @@ class Recording:
         Raises:
             FingerprintMismatch: The steps differ, or the run's log is invalid under this plan.
         """
-        old, admitted = self.plan, self.records[0]
+        old = self.plan
+        admitted = self.records[0]
         if _shape(old) != _shape(plan):
             raise FingerprintMismatch(
                 "the run was recorded with different steps than the evaluated pipeline has",
@@ -251,7 +252,8 @@ class Recording:
 
         The restored run looks as if its owner had crashed, and continues under `plan`.
         """
-        admitted, shared = self.records[0], self.records[1:cut]
+        admitted = self.records[0]
+        shared = self.records[1:cut]
         # Blame or a hint forks a child that has finished.
         for name in {it.name for it in shared if isinstance(it, CallRecorded) and it.kind == "run"}:
             if child := self.children.get(name):
@@ -273,7 +275,8 @@ class Recording:
             )
 
         shared = [NOTHING if is_repeated(entry) else entry for entry in shared]
-        state, now = RunState(self.run_id), time.time()
+        state = RunState(self.run_id)
+        now = time.time()
         first = replace(
             admitted,
             at=now,
@@ -457,7 +460,8 @@ class Recording:
         return 1 + max(map(self.state.position, range(self.junctions[step])))
 
     def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
-        records, seen = self._logs.records.get(run_id, []), set()
+        records = self._logs.records.get(run_id, [])
+        seen = set()
         effects = {
             (entry.step, entry.path)
             for entry in records
@@ -523,7 +527,8 @@ class Recording:
 
     def uncovered(self, step: int, *, enters_children: bool) -> Iterator[str]:
         """Describe the parts of a step in which no fault can be injected."""
-        calls, commit = [call for _, call in self._calls(step)], self.commit(step)
+        calls = [call for _, call in self._calls(step)]
+        commit = self.commit(step)
         enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
         for call in calls:
             assert call.details is not None
@@ -576,7 +581,9 @@ class Recording:
         ]
 
     def _sites_of(self, step: int) -> Iterator[Site]:
-        name, calls, counts = self.plan.name(step), self._calls(step), Counter[str]()
+        name = self.plan.name(step)
+        calls = self._calls(step)
+        counts = Counter[str]()
         effects = {call.path for _, call in calls if call.kind == "effect"}
         enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
         # Labels must not depend on which of several concurrent children or effects ends first.
@@ -610,10 +617,8 @@ class Recording:
                 continue
             counts[call.details.name] += 1
             began = starts[position] if call.kind == "effect" else -1
-            label, cut = (
-                f"{name}/{call.details.name}.{counts[call.details.name]}",
-                self._cuts[position if began < 0 else began],
-            )
+            label = f"{name}/{call.details.name}.{counts[call.details.name]}"
+            cut = self._cuts[position if began < 0 else began]
             site = Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
             if not self._is_final_answer(step, call):
                 yield site
@@ -642,7 +647,8 @@ class Recording:
         }
 
     def _first_record_of_output(self, step: int) -> int:
-        certificate, end = self.commit(step).certificate, self.state.position(step)
+        certificate = self.commit(step).certificate
+        end = self.state.position(step)
         key = (step, certificate.lineage, certificate.attempt)
         proposals = (
             index

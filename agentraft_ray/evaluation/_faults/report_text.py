@@ -105,7 +105,8 @@ def category_table(evaluation: Evaluation, summary: EvaluationSummary) -> Table:
         if (outcomes := summary.verified.get(category)) is None:
             rows.append([category, "", "not measured", "", ""])
             continue
-        counts, bare = outcomes.counts, summary.unverified.get(category)
+        counts = outcomes.counts
+        bare = summary.unverified.get(category)
         share = f"{counts[word]:,} of {sum(counts.values()):,}"
         unverified = str(bare.rates[word]) if bare else ""
         rows.append([category, share, str(rate), f"{counts['inconclusive']:,}", unverified])

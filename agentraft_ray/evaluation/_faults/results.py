@@ -36,8 +36,10 @@ class Results:
     """The results of the rows so far."""
 
     def __init__(self, experiment: Experiment, compiled: CompiledPipeline, cipher: Cipher) -> None:
-        self._experiment, self._compiled = experiment, compiled
-        self._trials, self._clean_runs = Spooled(Trial, cipher), Spooled(CleanRun, cipher)
+        self._experiment = experiment
+        self._compiled = compiled
+        self._trials = Spooled(Trial, cipher)
+        self._clean_runs = Spooled(CleanRun, cipher)
         self._real_errors = Spooled(RealError, cipher)
         self._coverage = Coverage()
         self._stale_reads = Counter[str]()
@@ -61,7 +63,9 @@ class Results:
 
     def evaluation(self, tasks: int, incomplete: str, notes: Sequence[str]) -> Evaluation:
         """Return the records of an evaluation whose input has this many tasks."""
-        experiment, plan, forecast = self._experiment, self._compiled.plan, None
+        experiment = self._experiment
+        plan = self._compiled.plan
+        forecast = None
         if experiment.dry_run and not incomplete:
             scale = tasks / (len(self._clean_runs) or 1)
             forecast = Forecast(
@@ -85,7 +89,9 @@ class Results:
         )
 
     def _warnings(self) -> Iterator[str]:
-        experiment, coverage, tasks = self._experiment, self._coverage, len(self._clean_runs)
+        experiment = self._experiment
+        coverage = self._coverage
+        tasks = len(self._clean_runs)
         differing = Counter(run.is_correct for run in self._clean_runs if run.controls_differing)
         if differing[True]:
             yield (
@@ -126,7 +132,8 @@ class Results:
             yield f"No faults were injected into {_listed(coverage.uncovered, '; ')}."
 
     def _unused(self) -> Iterator[str]:
-        experiment, coverage = self._experiment, self._coverage
+        experiment = self._experiment
+        coverage = self._coverage
         if arguments := coverage.arguments - coverage.tested:
             yield f"No trial changed these arguments: {_listed(arguments)}."
         wanted = {

@@ -250,7 +250,8 @@ class TaskStep:
 
     @cached_property
     def _sandbox(self) -> Sandbox:
-        compiled, code = self._experiment.compile(), self._experiment.code
+        compiled = self._experiment.compile()
+        code = self._experiment.code
         if changed := sorted(dict(code.items() - (code | running_digests(code, ())).items())):
             raise NonRetryableError(
                 f"a worker has loaded other code for {', '.join(changed)}. Restart the cluster."
@@ -305,7 +306,8 @@ class _Work:
         return result
 
     async def _evaluate(self) -> None:
-        case, result = self._case, self._result
+        case = self._case
+        result = self._result
         if case.error is not None:
             result.real_error = case.error.result(case.task_id, await self._replay(case.error))
             return
@@ -322,15 +324,14 @@ class _Work:
             result.recording = b"" if clean.simulated else clean.encode()
             result.values = _lent_values(clean)
         else:
-            result.recording, result.values = b"", {}
+            result.recording = b""
+            result.values = {}
             await self._inject(clean)
 
     async def _replay(self, error: WrongOutput) -> TrialRun:
         assert self._case.task is not None
-        experiment, replay = (
-            self._experiment,
-            ErrorReplay(self._compiled, task_copy(self._case.task), error),
-        )
+        experiment = self._experiment
+        replay = ErrorReplay(self._compiled, task_copy(self._case.task), error)
         found = await replay.verify()
         self._charge(found.spent.to_cost())
         if found.outcome == "missed" and replay.has_more_checks:
@@ -383,7 +384,8 @@ class _Work:
             self._ctx.add_cost(cost, is_extra=True)
 
     def _candidates(self, recording: Recording) -> list[_Candidate]:
-        experiment, plan = self._experiment, self._compiled.plan
+        experiment = self._experiment
+        plan = self._compiled.plan
         sites = [
             site
             for site in recording.sites
@@ -407,9 +409,12 @@ class _Work:
 
     async def _assess(self) -> Recording:
         """Run or load a fault-free run, check that it is usable, and repeat it as a control."""
-        experiment, result, case = self._experiment, self._result, self._case
+        experiment = self._experiment
+        result = self._result
+        case = self._case
         if case.task is None:
-            clean, status = Recording.decode(case.recording), "succeeded"
+            clean = Recording.decode(case.recording)
+            status = "succeeded"
             alarms, verdict_cost = await Detector(self._compiled, clean).recheck()
             self._charge(verdict_cost)
             skipped = (
@@ -420,12 +425,10 @@ class _Work:
             run = self._note(
                 await self._sandbox.run(task_copy(case.task), self._run_id, interceptor)
             )
-            clean, status, alarms, skipped = (
-                run.recording,
-                run.result.status,
-                [],
-                _why_unusable(run),
-            )
+            clean = run.recording
+            status = run.result.status
+            alarms = []
+            skipped = _why_unusable(run)
         judge = await self._judge(clean)
         is_correct = await judge.accepts(clean) if judge.grades and status == "succeeded" else None
         if case.task is not None:
@@ -520,7 +523,8 @@ class _Work:
             required = "" if all(value in _EMPTY for value in values) else argument
             step = self._compiled.plan.name(site.step)
             yield from parts_at(category, step, site.name, required, site.child_step)
-        names, faults = self._experiment.steps, self._experiment.faults
+        names = self._experiment.steps
+        faults = self._experiment.faults
         if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
             # Some effects have no site, such as those of child runs in the mode "detect".
             steps = {entry.position: entry.step for entry in clean.entries}
@@ -530,7 +534,8 @@ class _Work:
                     yield from parts_at("actions", steps[position], call.name)
 
     def _uncovered(self, clean: Recording) -> Iterator[str]:
-        names, plan = self._experiment.steps, self._compiled.plan
+        names = self._experiment.steps
+        plan = self._compiled.plan
         steps = [step for step in range(plan.size) if names is None or plan.name(step) in names]
         for step in steps:
             yield from clean.uncovered(step, enters_children=self._experiment.mode == "full")
@@ -592,8 +597,11 @@ class _Work:
 
     async def _inject(self, clean: Recording) -> None:
         """Run a seeded sample of the task's trials."""
-        experiment, result, task_id = self._experiment, self._result, self._case.task_id
-        candidates, coverage = self._candidates(clean), result.coverage
+        experiment = self._experiment
+        result = self._result
+        task_id = self._case.task_id
+        candidates = self._candidates(clean)
+        coverage = result.coverage
         coverage.parts.update(self._parts(clean, candidates))
         coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
         coverage.uncovered = set(self._uncovered(clean))
@@ -607,7 +615,8 @@ class _Work:
             and (injection := self._injection(clean, candidate)) is not None
         )
         sample = itertools.islice(applicable, experiment.max_trials)
-        judge, detector = await self._judge(clean), Detector(self._compiled, clean)
+        judge = await self._judge(clean)
+        detector = Detector(self._compiled, clean)
 
         async def run_trials() -> None:
             for candidate, injection in sample:
@@ -691,7 +700,8 @@ class _Work:
     def _injection(self, clean: Recording, candidate: _Candidate) -> Injection | None:
         """Return the injection for a fault and site, or None if the fault does not apply there."""
         site, fault, _, argument = candidate
-        step, trial_id = self._compiled.plan.name(site.step), candidate.trial_id(self._case.task_id)
+        step = self._compiled.plan.name(site.step)
+        trial_id = candidate.trial_id(self._case.task_id)
         if fault.disruption is not None:
             return Injection(site, step, fault.disruption)
         before, others, earlier, seen = self._values_at(clean, site)
@@ -758,7 +768,8 @@ class _Work:
                     )
                 )
             except OutputMismatch:  # a stored run has an output of an older type
-                before, others = decode_output(clean.value(site)), []
+                before = decode_output(clean.value(site))
+                others = []
             self._values[key] = before, others, clean.earlier_results(site), clean.seen_before(site)
         return self._values[key]
 

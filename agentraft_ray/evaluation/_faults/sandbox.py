@@ -111,7 +111,8 @@ class Sandbox:
     @cached_property
     def _unverified(self) -> CompiledPipeline:
         """A copy of the pipeline that has no verifiers but can resume the original's runs."""
-        spec, bare = self.compiled.plan.spec, without_verifiers(self.compiled.pipeline)
+        spec = self.compiled.plan.spec
+        bare = without_verifiers(self.compiled.pipeline)
         alone = tuple(
             replace(own, voters=step.vote.stages, vote_margin=1) if step.vote else own
             for own, step in zip(spec.block, bare.block, strict=True)
@@ -130,7 +131,8 @@ class Sandbox:
 
     async def resume(self, cut: int, interceptor: TrialInterceptor) -> SandboxRun:
         """Copy the first `cut` log records of the fault-free run, and continue from there."""
-        clean, injection = interceptor.clean, interceptor.injection
+        clean = interceptor.clean
+        injection = interceptor.injection
         assert clean is not None
         async with self._coordinator(interceptor) as coordinator:
             state = await clean.restore(coordinator.client.logs, cut, coordinator.compiled.plan)
@@ -163,7 +165,8 @@ class Sandbox:
         copied: Cost,
     ) -> SandboxRun:
         interceptor.run_id = run_id
-        token, deadline = current_interceptor.set(interceptor), None
+        token = current_interceptor.set(interceptor)
+        deadline = None
         try:
             await interceptor.prepare_world(cut)
             result = await (
@@ -199,7 +202,8 @@ class Sandbox:
         self, coordinator: Coordinator, run_id: str, interceptor: TrialInterceptor
     ) -> bool:
         """Act as the reviewer for one pending decision. Return False if none can be made."""
-        view, clean = await coordinator.client.view(run_id, steps_count=0), interceptor.clean
+        view = await coordinator.client.view(run_id, steps_count=0)
+        clean = interceptor.clean
         for wait in (*view.waits, *view.child_waits):
             if wait.about != "question":
                 if _is_routine(wait, interceptor):

@@ -24,8 +24,10 @@ class Spooled(Sequence[T]):
     """A growing sequence that moves to a temporary file. It compares and pickles as a tuple."""
 
     def __init__(self, kind: type[T], cipher: Cipher) -> None:
-        self._decoder, self._cipher = msgpack.Decoder(kind), cipher
-        self._offsets, self._lock = array("Q", [0]), threading.Lock()
+        self._decoder = msgpack.Decoder(kind)
+        self._cipher = cipher
+        self._offsets = array("Q", [0])
+        self._lock = threading.Lock()
         self._file = tempfile.SpooledTemporaryFile(_MAX_MEMORY_BYTES)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
 

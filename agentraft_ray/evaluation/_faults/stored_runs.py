@@ -50,7 +50,8 @@ class StoredRuns:
     def __init__(
         self, client: Client, call: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
     ) -> None:
-        self.client, self.call = client, call
+        self.client = client
+        self.call = call
         self.run_ids: list[str] = []
         self.tools: set[str] = set()
 

@@ -178,16 +178,19 @@ class _Tally:
     """The outcomes of a group of runs. Those of one task must be added consecutively."""
 
     def __init__(self, runs: Iterable[tuple[str, str]] = ()) -> None:
-        self.counts, self.caught_by = Counter[str](), Counter[str]()
+        self.counts = Counter[str]()
+        self.caught_by = Counter[str]()
         self._tasks = Counter[tuple[str, ...]]()  # The number of tasks with each list of outcomes.
-        self._task, self._open = "", list[str]()
+        self._task = ""
+        self._open = list[str]()
         for task, outcome in runs:
             self.add(task, outcome)
 
     def add(self, task: str, outcome: str) -> None:
         if task != self._task:
             self._tasks[tuple(sorted(self._open))] += 1
-            self._task, self._open = task, []
+            self._task = task
+            self._open = []
         self.counts[outcome] += 1
         if outcome != "inconclusive":
             self._open.append(outcome)
@@ -220,12 +223,14 @@ class _Tallies:
         self.cells = defaultdict[tuple[str, str], _Tally](_Tally)
         self.examples: dict[tuple[str, str, str], Trial] = {}
         self.spent = self.recovery = CostView()
-        self.wrong_actions, self.blame = 0, Counter[str]()
+        self.wrong_actions = 0
+        self.blame = Counter[str]()
         for trial in trials:
             self._add(trial)
 
     def _add(self, trial: Trial) -> None:
-        run, category = trial.verified, trial.category
+        run = trial.verified
+        category = trial.category
         place = place_name(
             trial.site, trial.call, trial.argument, trial.child, is_disruption=trial.is_disruption
         )
@@ -252,8 +257,10 @@ class _Tallies:
 def summarize(evaluation: Evaluation) -> EvaluationSummary:
     """Return the statistics of an evaluation, without holding its records in memory."""
     order = {step: position for position, step in enumerate(evaluation.steps)}
-    names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
-    found, silent = _Tallies(evaluation.trials), names[-1]
+    names = OUTCOMES[evaluation.mode]
+    clean = evaluation.clean_runs
+    found = _Tallies(evaluation.trials)
+    silent = names[-1]
     verified, unverified = (
         {name: arm[name].outcomes(names) for name in CATEGORIES if name in arm}
         for arm in (found.verified, found.unverified)
@@ -345,10 +352,12 @@ def _natural(run: CleanRun) -> str:
 
 
 def _places(found: _Tallies, clean: Sequence[CleanRun], silent: str) -> tuple[Place, ...]:
-    tasks, places = len(clean) or 1, []
+    tasks = len(clean) or 1
+    places = []
     used = tasks - sum(bool(run.skipped) for run in clean)
     for (category, step, name), tally in sorted(found.places.items()):
-        figures, total = tally.figures(silent), tally.counts.total() * tasks
+        figures = tally.figures(silent)
+        total = tally.counts.total() * tasks
         worst = (total - (figures["trials"] - figures["silent"]) * used) / total
         places.append(Place(category=category, step=step, name=name, worst_case=worst, **figures))
     return tuple(sorted(places, key=lambda at: (CATEGORIES.index(at.category), -at.worst_case)))

@@ -32,7 +32,8 @@ def table_scores(
         class_fields: The paths of the classes in an output. Booleans are always classes.
     """
     features = [_features(output, "", class_fields) for output in outputs]
-    numbers, scores = label_folds(labels, _FOLDS), [0.5] * len(outputs)
+    numbers = label_folds(labels, _FOLDS)
+    scores = [0.5] * len(outputs)
     for fold in set(numbers):
         if not (others := [at for at, number in enumerate(numbers) if number != fold]):
             continue

@@ -21,7 +21,8 @@ def groups_of(cases: Sequence[LabelledCase], id_columns: Collection[str | None] 
     first_groups: dict[str, str] = {}
     groups = []
     for case, key in zip(cases, keys, strict=True):
-        request, row = case.request, key.partition(":")[0]
+        request = case.request
+        row = key.partition(":")[0]
         sources = [output for _, output in request.history]
         sources += [call.result for call in request.calls if call.is_source]
         document = _digest(sources) if sources and not request.task.inputs else row

@@ -187,7 +187,8 @@ class _Curve:
     """
 
     def __init__(self, ties: Sequence[Sequence[Label]], weights: Mapping[str, int]) -> None:
-        self._outputs, self._errors = [0], [0]
+        self._outputs = [0]
+        self._errors = [0]
         self._ordered_pairs = 0.0
         for labels in ties:
             right = wrong = 0
@@ -207,7 +208,8 @@ class _Curve:
         return self._ordered_pairs / self.pairs
 
     def errors_found(self, percent: int) -> float:
-        outputs, errors = self._outputs, self._errors
+        outputs = self._outputs
+        errors = self._errors
         reviewed = outputs[-1] * percent / 100
         at = max(1, bisect_left(outputs, reviewed))
         part = (reviewed - outputs[at - 1]) / (outputs[at] - outputs[at - 1])

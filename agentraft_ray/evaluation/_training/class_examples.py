@@ -148,7 +148,9 @@ def class_data(
 def _examples(
     outputs: Sequence[LabelledOutput], inputs: ClassInputs, field: str, names: ClassNames
 ) -> list[Example]:
-    examples, unmatched, uncertain = [], [], 0
+    examples = []
+    unmatched = []
+    uncertain = 0
     for source in outputs:
         case = source.case
         values = named_values(case.request, inputs.names)
@@ -215,7 +217,8 @@ def _weighted(examples: Sequence[Example]) -> list[Example]:
 
 def _check(data: ClassData) -> None:
     training = [example for example in data.examples if example.weight]
-    rows, classes = len({example.key for example in training}), data.classes
+    rows = len({example.key for example in training})
+    classes = data.classes
     if rows < _MIN_ROWS:
         raise InvalidConfig(
             f"A classifier must have at least {_MIN_ROWS} rows with different inputs, got {rows}. "

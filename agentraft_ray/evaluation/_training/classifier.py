@@ -30,7 +30,9 @@ def train(job: TrainingJob, data: ClassData) -> Trained:
     """Save a classifier, and return the score of each example."""
     config = save_encoder(job, transformers.AutoModel).config
     max_tokens = job.token_limit(context_tokens(config.to_dict()))
-    examples, classes, stopwatch = data.examples, data.classes, Stopwatch()
+    examples = data.examples
+    classes = data.classes
+    stopwatch = Stopwatch()
     tokenizer = Tokenizer((job.folder / "tokenizer.json").read_bytes())
     encoded = [tokenizer.start_of(example.text, max_tokens) for example in examples]
     if cut := sum(is_cut for _, is_cut in encoded):

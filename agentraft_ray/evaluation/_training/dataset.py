@@ -111,7 +111,8 @@ def usable(
     method: str = "head",
 ) -> list[LabelledOutput]:
     """Return the outputs that train a head or an adapter, and print why others are skipped."""
-    found, skipped = [], Counter[str]()
+    found = []
+    skipped = Counter[str]()
     for output in outputs:
         request = output.case.request
         if output.case.origin == UNLABELLED:
@@ -176,7 +177,8 @@ def split(
 ) -> OutputData:
     """Return the training and test outputs. A head is cheap enough for cross-validation."""
     everything = grouped([*outputs, *(test or ())])
-    training, held_out = everything[: len(outputs)], everything[len(outputs) :]
+    training = everything[: len(outputs)]
+    held_out = everything[len(outputs) :]
     seen = {output.group for output in training}
     if leaked := [output for output in held_out if output.group in seen]:
         raise InvalidConfig(

@@ -106,7 +106,8 @@ class Checkpoints:
 
     def save(self, number: int, source: Path) -> None:
         """Store the files of a local folder."""
-        destination, prefix = self.destination, f"{self.folder}{number:09}/"
+        destination = self.destination
+        prefix = f"{self.folder}{number:09}/"
         with accessing(destination.url, "written"):
             for file in open_location(source).files():
                 destination.store.upload(prefix + file.name, source / file.name)

@@ -21,7 +21,8 @@ def objection(method: Method, report: VerifierReport | None) -> str:
     if method != "classifier":
         is_clear = report.gain.low > _MIN_GAIN
         return "" if is_clear else f"the interval of its gain is not above {_MIN_GAIN}"
-    own, table = report.verifier.auroc, report.baseline.auroc
+    own = report.verifier.auroc
+    table = report.baseline.auroc
     if own.value is None or table.value is None or own.low <= CHANCE + _MIN_GAIN:
         return f"the interval of its AUROC is not above {CHANCE + _MIN_GAIN}"
     if own.value < table.value + _MIN_GAIN:

@@ -36,7 +36,8 @@ def train(job: TrainingJob, data: OutputData) -> Trained:
     """Save a head that is fitted on all training outputs. Without test outputs, cross-validate."""
     names = sorted({output.label for output in data.training}, key=LABELS.index)
     model = save_encoder(job, transformers.AutoModelForTokenClassification, names)
-    prompter, stopwatch = job.prompter(), Stopwatch()
+    prompter = job.prompter()
+    stopwatch = Stopwatch()
     tokenizer = Tokenizer((job.folder / "tokenizer.json").read_bytes())
     encoded = encode(data.outputs, prompter, tokenizer.encode)
     data.check_fitting([bool(windows) for windows in encoded[: len(data.training)]])

@@ -79,7 +79,8 @@ class Stopwatch:
     """A measurement of CPU time and elapsed time, which starts when it is created."""
 
     def __init__(self) -> None:
-        self._cpu_s, self._elapsed_s = time.process_time(), time.perf_counter()
+        self._cpu_s = time.process_time()
+        self._elapsed_s = time.perf_counter()
 
     def per_verdict(self, count: int) -> str:
         """Return the times so far, divided by `count`."""

@@ -58,7 +58,8 @@ def train(job: TrainingJob, data: OutputData) -> Trained:
     model.save_pretrained(job.folder)  # An adapter that vLLM cannot serve fails before training.
     prompter = job.prompter()
     encoded = encode(data.outputs, prompter, partial(prompt_tokens, tokenizer))
-    training, test = encoded[: len(data.training)], encoded[len(data.training) :]
+    training = encoded[: len(data.training)]
+    test = encoded[len(data.training) :]
 
     # A label does not say which window is wrong, and TRL would cut the letter off a long row.
     limit = arguments.max_length or prompter.max_tokens
@@ -100,16 +101,19 @@ class _Upload(transformers.TrainerCallback):  # type: ignore[misc]
 
 def _name_base(job: TrainingJob) -> None:
     """Make the saved adapter name its base by an address that the serving nodes can read."""
-    base, address = job.base, job.base.address
+    base = job.base
+    address = job.base.address
     if job.destination.is_remote and Path(address).is_absolute():
         print(f"Other machines may lack {address}, so it is saved with the adapter.")
-        copy, address = job.folder / "base", f"{job.destination.url}/base"
+        copy = job.folder / "base"
+        address = f"{job.destination.url}/base"
         for name in base.model_files:
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             (copy / name).symlink_to(job.base_folder / name)
         (copy / MANIFEST).write_bytes(msgspec.json.encode(manifest_of(copy, base.model_files)))
     config = peft.PeftConfig.from_pretrained(str(job.folder))
-    config.base_model_name_or_path, config.revision = address, base.revision or None
+    config.base_model_name_or_path = address
+    config.revision = base.revision or None
     config.save_pretrained(str(job.folder))
     (job.folder / "README.md").unlink(missing_ok=True)  # PEFT's blank card names the local folder.
 
@@ -161,7 +165,8 @@ def _load(job: TrainingJob, arguments: Any, config: Any) -> tuple[Any, Any]:
             "--trainer-options must not change the base model or its chat template, because vLLM "
             "would serve the original. Pass a folder as --model."
         )
-    name, trust = str(job.base_folder), {"trust_remote_code": False}
+    name = str(job.base_folder)
+    trust = {"trust_remote_code": False}
     options = {
         "dtype": config.dtype,
         "attn_implementation": config.attn_implementation,

@@ -72,7 +72,8 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
         names = dict.fromkeys(settings.batches)
         samples = [await BatchSample.draw(client, name, settings.max_rows) for name in names]
         steps = [await sample.step(settings.step) for sample in samples]
-        plans, class_fields = [await sample.plan() for sample in samples], _class_fields(steps)
+        plans = [await sample.plan() for sample in samples]
+        class_fields = _class_fields(steps)
         method = _method(settings, is_class="" in class_fields)
         if method == "classifier":
             _check_same_step(steps, plans)
@@ -147,7 +148,8 @@ def _suggest_classifier(
 
 def training_data(sources: TrainingSources, settings: Settings) -> ClassData | OutputData:
     """Return the data for the method, or raise InvalidConfig if they cannot train a model."""
-    outputs, test = sources.outputs, None
+    outputs = sources.outputs
+    test = None
     if settings.test:
         test = of_step(read_outputs(settings.test, settings.max_rows), settings.step)
     if sources.method != "classifier":
@@ -163,7 +165,8 @@ def training_data(sources: TrainingSources, settings: Settings) -> ClassData | O
     steps = sorted({output.case.request.step.name for output in outputs})
     if len(steps) > 1 and not settings.batches:
         raise InvalidConfig(f"--step must select one of {', '.join(steps)} for a classifier.")
-    everything, path = grouped([*outputs, *(test or ())]), settings.field or ""
+    everything = grouped([*outputs, *(test or ())])
+    path = settings.field or ""
     return class_data(
         everything[: len(outputs)],
         None if test is None else everything[len(outputs) :],

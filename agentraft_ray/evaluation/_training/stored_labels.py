@@ -67,8 +67,10 @@ class BatchSample:
     @classmethod
     async def draw(cls, client: Client, name: str, max_rows: int = MAX_ROWS) -> BatchSample:
         """Sample the rows that have run, without reading their logs. Raises BatchNotFound."""
-        table, sampler = BatchTable(client.logs, name), RowSampler[_Row](max_rows)
-        head, bar = await table.head(), ProgressLine()
+        table = BatchTable(client.logs, name)
+        sampler = RowSampler[_Row](max_rows)
+        head = await table.head()
+        bar = ProgressLine()
         try:
             async for entries in table.scan():
                 audited = await SampleStore(table).rows([entry.position for entry in entries])
@@ -94,7 +96,8 @@ class BatchSample:
 
     async def step(self, name: str | None) -> StepSpec:
         """Return the named step, or else the audited or last step, as its latest rows ran it."""
-        plan, audited = await self.plan(), (await SampleStore(self.table).sample()).step
+        plan = await self.plan()
+        audited = (await SampleStore(self.table).sample()).step
         at = plan.index_of(name or audited)
         if at is None and name is not None:
             names = ", ".join(step.name for step in plan.spec.block)
@@ -121,10 +124,8 @@ class BatchSample:
         of further outputs.
         """
         grader = RowGrader(self.client.logs, self.table, pipeline.compiled if pipeline else None)
-        reader, sample = (
-            AuditReader(self.client, self.table),
-            await SampleStore(self.table).sample(),
-        )
+        reader = AuditReader(self.client, self.table)
+        sample = await SampleStore(self.table).sample()
         distinct: dict[tuple[str, str, str], LabelledCase] = {}
         for row, _ in with_progress("Reading rows", self.rows):
             cases = await self._logged_cases(row.entry)
@@ -167,7 +168,8 @@ class BatchSample:
         entered = accepted[-1].request.output if accepted else ...
         answer, is_right = _audit_label(row, log, step, data)
         if answer is not ... and canonical_bytes(answer) in denied and accepted:
-            answer, is_right = entered, None
+            answer = entered
+            is_right = None
         if is_right is False and answer is ...:
             answer = entered
         if answer is not ... or is_right is not None:
@@ -175,7 +177,8 @@ class BatchSample:
         elif accepted:
             case = replace(case, origin="log:approved", answer=entered)
         elif canonical_bytes(request.output) in denied:
-            case, is_right = replace(case, origin=_DENIED), False
+            case = replace(case, origin=_DENIED)
+            is_right = False
         case = replace(case, expected=_WRONG if is_right is False else ErrorType.NONE)
         return self._output(case)._replace(is_graded=is_right is not None)
 
@@ -207,7 +210,8 @@ def _question(case: LabelledCase) -> bytes:
 
 def _audit_label(row: _Row, log: StepLog, step: str, output: bytes) -> tuple[Any, bool | None]:
     """Return a row's audited or known answer or ``...``, and whether `output` is right or None."""
-    audited, is_last = row.audited, log.index == log.state.plan.size - 1
+    audited = row.audited
+    is_last = log.index == log.state.plan.size - 1
     known = row.entry.answer if is_last else None
     is_same_step = audited and (audited.step == step or (audited.is_last_step and is_last))
     if audited is None or not is_same_step or audited.content != row.entry.content:

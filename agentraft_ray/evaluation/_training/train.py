@@ -296,7 +296,8 @@ async def _measured(
     sources: TrainingSources, data: ClassData | OutputData, trained: Trained
 ) -> TrainingResult:
     tested, threshold_scores, basis = _evidence(data, trained.scores)
-    threshold, report = gate.pass_threshold(threshold_scores), None
+    threshold = gate.pass_threshold(threshold_scores)
+    report = None
 
     def is_stopped(score: float) -> bool:
         return score == MAX_SCORE or 1 - score < threshold  # An abstention has the highest score.

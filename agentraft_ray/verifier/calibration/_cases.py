@@ -188,7 +188,8 @@ class LabelledCase:
         calls = [TracedCall.from_dict(item) for item in value.get("calls") or ()]
         if "sources" in value:
             rest["inputs"] = _sources_of(value)
-        output, label = with_attributes(value["output"]), _label_of(value)
+        output = with_attributes(value["output"])
+        label = _label_of(value)
         case = cls.of(output, label, history=history, calls=calls, **rest)
         return case if _answer_of(value) is None else replace(case, answer=value["answer"])
 
@@ -244,7 +245,8 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
         InvalidConfig: A line is invalid, or the file has only lines without labels.
         OSError: The file cannot be read.
     """
-    cases, has_unlabelled = [], False
+    cases = []
+    has_unlabelled = False
     for _, case in numbered_cases(path):
         if case.origin == UNLABELLED:
             has_unlabelled = True
@@ -287,7 +289,9 @@ def _answer_of(fields: Mapping[str, Any]) -> Any:
 
 def _label_of(fields: Mapping[str, Any]) -> ErrorType:
     """Return the label of a line. An error without a type counts as a hallucination."""
-    label, is_wrong, answer = fields.get("label"), fields.get("wrong"), _answer_of(fields)
+    label = fields.get("label")
+    is_wrong = fields.get("wrong")
+    answer = _answer_of(fields)
     if label is not None and is_wrong is not None:
         raise ValueError('a case must have either "label" or "wrong", got both.')
     if label is not None:

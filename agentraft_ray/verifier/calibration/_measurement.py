@@ -26,7 +26,8 @@ async def verify_cases(
     max_concurrency: int = 16,
 ) -> list[VerificationResult]:
     """Verify each case, and return the verdicts in order."""
-    pending, verdicts = enumerate(cases), dict[int, VerificationResult]()
+    pending = enumerate(cases)
+    verdicts = dict[int, VerificationResult]()
 
     bar = ProgressLine()
 

@@ -33,7 +33,9 @@ class ScoreLimit(CombinedVerifier):
     """
 
     def __init__(self, verifier: Verifier, threshold: float, version: str) -> None:
-        self.verifier, self._threshold, self._version = verifier, threshold, version
+        self.verifier = verifier
+        self._threshold = threshold
+        self._version = version
 
     @property
     def identity(self) -> str:

@@ -131,7 +131,8 @@ def score_sentences(
 
     Word overlap is ignored for translated sentences.
     """
-    index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
+    index = _index_of(evidence)
+    is_translated = is_translation(sentences, evidence)
     scored = [
         ScoredSentence(
             text,
@@ -163,7 +164,8 @@ def score_sentences(
 
 def is_translation(sentences: Sequence[str], evidence: Evidence) -> bool:
     """Return whether the sentences are in a language or script that the sources hardly use."""
-    used, index = _languages(sentences), _index_of(evidence)
+    used = _languages(sentences)
+    index = _index_of(evidence)
     return min(used.total(), index.languages.total()) >= _MIN_LANGUAGE_MARKERS and not index.uses(
         used.most_common(1)[0][0]
     )
@@ -256,7 +258,8 @@ class _Index:
         return any(self.uses(language) for language, _ in _languages([text]).most_common(1))
 
     def features(self, text: str) -> Features:
-        postings, content = self._evidence.postings, content_terms(text)
+        postings = self._evidence.postings
+        content = content_terms(text)
         new = {
             term
             for term in content

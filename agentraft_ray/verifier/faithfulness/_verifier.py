@@ -121,7 +121,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
         paths = {sentence.text: sentence.path for sentence in sentences(request.output)}
-        texts, evidence = list(paths), Evidence.of(request)
+        texts = list(paths)
+        evidence = Evidence.of(request)
         scored = score_sentences(texts, evidence, grounding) if texts else []
         return _Reading(scored, is_translation(texts, evidence), paths)
 
@@ -129,7 +130,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
         risks = [
             sentence_risk(entry.log_odds, entry.features.unknown_value) for entry in reading.scored
         ]
-        score, worst = output_score(risks), risks.index(max(risks))
+        score = output_score(risks)
+        worst = risks.index(max(risks))
         text = reading.scored[worst].text
         sentence = quoted(text, path=reading.paths[text], max_chars=_MAX_QUOTED_CHARS)
         reasoning = f"score {score:.2f}; the least supported sentence is {sentence}"

@@ -60,7 +60,8 @@ _MAX_COUNT = 366
 _MIN_ROUNDED_STEPS = 10
 _NEIGHBOURS = 20  # The number of neighbouring values to test on each side of a claim.
 # The largest fraction of neighbouring values that the same guess may also explain.
-_MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1
+_MAX_SHOWN_COINCIDENCE = 0.25
+_MAX_GIVEN_COINCIDENCE = 0.1
 # The tolerance for a quotient. Models divide correctly to about four digits.
 _QUOTIENT_ERROR = Decimal("0.0001")
 _ONE = Decimal(1)
@@ -135,15 +136,14 @@ class Arithmetic:
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
         """Check the calculations written out in `text`. `claims` are the values that it states."""
         at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
-        has_equation, has_average = (
-            "=" in text,
-            len(claims) > 1 and _AVERAGE.search(text) is not None,
-        )
+        has_equation = "=" in text
+        has_average = len(claims) > 1 and _AVERAGE.search(text) is not None
         for claim in claims:
             if claim.support is not Support.FULL and _is_constant(
                 claim.mention, has_equation=has_equation, has_average=has_average
             ):
-                claim.support, claim.is_label = Support.FULL, True
+                claim.support = Support.FULL
+                claim.is_label = True
         if len(at) > 1:
             for calculation in calculations(text, (claim.mention for claim in at.values()))[
                 :_MAX_CALCULATIONS
@@ -236,12 +236,14 @@ class Arithmetic:
             claim = at[result.start]
             support, unrounded = self._result_support(expression, result, at)
             if support and is_grounded and _has_unit_of(result, expression):
-                claim.support, claim.unrounded = max(claim.support, support), unrounded
+                claim.support = max(claim.support, support)
+                claim.unrounded = unrounded
                 self._derive(claim)
             elif not support and calculation.is_aside and claim.support:
                 claim.support = Support.DOUBTFUL
             elif not support and calculation.is_certain:
-                claim.support, claim.is_miscalculated = Support.NONE, True
+                claim.support = Support.NONE
+                claim.is_miscalculated = True
         if is_grounded:
             for part, reading in product(_steps(expression), _readings(expression, at)):
                 self._derived[

@@ -44,7 +44,8 @@ def is_partial_code(leaf: str | int, sources: Sources) -> bool:
 
 
 def _is_within_code(found: re.Match[str]) -> bool:
-    text, (start, end) = found.string, found.span()
+    text = found.string
+    start, end = found.span()
     for code in _CODE.finditer(text, max(0, start - _CONTEXT_CHARS), end + _CONTEXT_CHARS):
         if code.start() <= start and end <= code.end() and code[0] != found[0]:
             has_digit = any(map(str.isdigit, code[0]))

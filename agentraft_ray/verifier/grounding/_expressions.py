@@ -114,7 +114,8 @@ def evaluate(node: Node | None, value_of: Callable[[Mention], Decimal]) -> Decim
     """Return the value of an expression. The decimal context must not trap errors."""
     if not isinstance(node, Operation):
         return Decimal(0) if node is None else value_of(node)
-    left, right = evaluate(node.left, value_of), evaluate(node.right, value_of)
+    left = evaluate(node.left, value_of)
+    right = evaluate(node.right, value_of)
     match node.operator:
         case "+":
             return left + right
@@ -142,7 +143,8 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
         _without_labels(_tokens(text, numbers)), lambda token: token.kind in ("stop", "line")
     ):
         sides = [[]] if is_stop else _sides(tokens)
-        label, count = sides[0], len(found)
+        label = sides[0]
+        count = len(found)
         current = (
             pending[1] if pending and label in ([], pending[0]) and not pending[1].results else None
         )
@@ -185,7 +187,8 @@ def _with_result_before(calculation: Calculation, tokens: list[_Token]) -> Calcu
     This does not apply if the parentheses hold a range or use a different unit.
     """
     numbers = operands_of(calculation.expression)
-    first, last = numbers[0], numbers[-1]
+    first = numbers[0]
+    last = numbers[-1]
     before = [
         token for token in tokens[:_MAX_TOKENS] if token.number and token.number.start < first.start
     ]
@@ -271,7 +274,8 @@ def _read_side(
 
 
 def _tokens(text: str, numbers: Iterable[Mention]) -> Iterator[_Token]:
-    end, last = 0, None
+    end = 0
+    last = None
     for number in numbers:
         is_result = (
             last
@@ -355,7 +359,8 @@ def _runs(side: list[_Token]) -> list[_Run]:
     """
     runs: list[_Run] = []
     run: list[_Token] = []
-    words, is_certain = 0, True
+    words = 0
+    is_certain = True
     for token in side:
         if token.kind == "word":
             words += 1
@@ -369,7 +374,8 @@ def _runs(side: list[_Token]) -> list[_Run]:
             runs.append(_run(run, is_certain=is_certain))
             last = run[-1].number
             # The next expression may be incomplete, as in "3 tickets at $50 + $20".
-            run, is_certain = [], words > 2 or bool(last and last.is_year)
+            run = []
+            is_certain = words > 2 or bool(last and last.is_year)
         is_label = token.number is not None and token.number.is_year and bool(run)
         if words and (is_label or not (is_operand or follows_operand)):
             run.append(_Token("word"))  # "Revenue - 500", "Revenue 2022 - Revenue 2021"
@@ -424,7 +430,8 @@ def _parse_operand(stack: list[_Token]) -> Node | None:
 
 def _is_range(node: Operation) -> bool:
     """Return whether the expression is more likely a range, such as "3-5" or "2021 - 2022"."""
-    first, last = node.left, node.right
+    first = node.left
+    last = node.right
     if not (isinstance(first, Mention) and isinstance(last, Mention) and node.operator == "-"):
         return False
     is_unspaced = last.start == first.start + len(first.text) + 1

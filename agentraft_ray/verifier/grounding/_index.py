@@ -280,12 +280,14 @@ class Index:
     def rows(self) -> list[Row]:
         """The table rows, detected as two or more amounts with no words between them."""
         rows: list[Row] = []
-        context, end = "", 0
+        context = ""
+        end = 0
         for entry in (
             mention for mention in self.mentions if mention.text and not mention.in_words
         ):
             gap = entry.context[end if entry.context is context else 0 : entry.span[0]]
-            context, end = entry.context, entry.span[1]
+            context = entry.context
+            end = entry.span[1]
             if lines := [
                 line for line in gap[-_MAX_LABEL_CHARS:].splitlines() if any(map(str.isalpha, line))
             ]:
@@ -415,7 +417,8 @@ class Index:
         text, starts = self._joined
         at = text.find(letters, starts[first_word]) if letters else -1
         while at >= 0:
-            first, last = bisect_right(starts, at) - 1, bisect_right(starts, at + len(letters)) - 1
+            first = bisect_right(starts, at) - 1
+            last = bisect_right(starts, at + len(letters)) - 1
             if (starts[first] == at or _is_unspaced(letters[0])) and (
                 starts[last] == at + len(letters) or _is_unspaced(letters[-1])
             ):

@@ -545,7 +545,8 @@ def _last_of_range(first: Mention, last: Mention) -> Mention:
 
 
 def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
-    start, stated = found.start(), text[found.start() : found.end()]
+    start = found.start()
+    stated = text[found.start() : found.end()]
     if found["digits"] or found["part"]:
         return _number(found, text, language, decimal_mark)
     if found["ymd"] or found["dmy"]:
@@ -636,7 +637,9 @@ def _clock(found: re.Match[str], text: str) -> Mention:
 
 
 def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
-    start, end, digits = found.start(), found.end(), found["digits"] or "0"
+    start = found.start()
+    end = found.end()
+    digits = found["digits"] or "0"
     values = _decimals(digits, decimal_mark) if len(digits) <= _MAX_DIGITS else _NONE
     # An IP address, a version or an extremely long number is treated as a code.
     if not values and "," not in digits:
@@ -679,7 +682,9 @@ def _quantity(
     found: re.Match[str], text: str, values: frozenset[Decimal], language: str, decimal_mark: str
 ) -> Mention:
     """Parse the sign, multiplier (such as "million") and unit around a number."""
-    start, end, digits = found.start(), found.end(), found["digits"] or "0"
+    start = found.start()
+    end = found.end()
+    digits = found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
     size, units, following = _counted(text, end, _currency_before(found, text), language)
     # Letters directly after the digits, as in "14C".
@@ -781,7 +786,8 @@ def _are_thousands(groups: list[str]) -> bool:
 
 def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | None:
     """Parse the date around a number, such as "3 April 2024" or "April 3rd", if any."""
-    months, number = vocabulary().months, int(digits)
+    months = vocabulary().months
+    number = int(digits)
     following = _MONTH_AFTER.match(text, end) if 1 <= number <= 31 else None
     if (
         following
@@ -840,7 +846,8 @@ def _counted(
 
 
 def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
-    found, units = _UNIT_AFTER.match(text, end), vocabulary().units
+    found = _UNIT_AFTER.match(text, end)
+    units = vocabulary().units
     if not found:
         return frozenset(), end
     more = found[2].split()

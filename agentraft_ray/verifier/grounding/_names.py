@@ -231,7 +231,8 @@ def _has_word(word: str, sources: Sources, *, exactly: bool) -> bool:
 
 def _is_recombined(first: str, second: str, sources: Sources) -> bool:
     """Return whether the sources pair the name `first` with a word other than `second`."""
-    head, tail = words_of(first)[-1:], words_of(second)[:1]
+    head = words_of(first)[-1:]
+    tail = words_of(second)[:1]
     if not head or not tail or any(_are_near(head[0], tail[0], index) for index in sources.indexes):
         return False
     is_continued = {
@@ -280,9 +281,11 @@ def _names(text: str) -> Iterator[_Name]:
     )
     is_german = is_prose and language_of(text) == "de"
     run: list[re.Match[str]] = []
-    opens, end = True, 0
+    opens = True
+    end = 0
     for word in _WORD.finditer(text):
-        between, end = text[end : word.start()], word.end()
+        between = text[end : word.start()]
+        end = word.end()
         is_next = bool(run) and (
             between == " "
             or (
@@ -296,7 +299,8 @@ def _names(text: str) -> Iterator[_Name]:
         if not (is_next and word[0][0].isupper() and len(run) < _MAX_NAME_WORDS):
             if run:
                 yield from _name(text, run, opens=opens and is_prose, is_german=is_german)
-            run, opens = [], word.start() == len(between) or not _SENTENCE_ENDS.isdisjoint(between)
+            run = []
+            opens = word.start() == len(between) or not _SENTENCE_ENDS.isdisjoint(between)
         if word[0][0].isupper():
             run.append(word)
     yield from _name(text, run, opens=opens and is_prose, is_german=is_german)
@@ -311,10 +315,12 @@ def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) 
         run = run[:-1]
     while run and _is_no_name(run[0][0]):
         has_title = run[0][0].lower() in _TITLES
-        run, opens = run[1:], False
+        run = run[1:]
+        opens = False
     if not run or not (has_title or len(run) > 1 or not (opens or is_german)):
         return
-    start, end = run[0].start(), run[-1].end()
+    start = run[0].start()
+    end = run[-1].end()
     # A single word before a colon is a label, as in "Price: 5 EUR".
     if len(run) == 1 and text[end : end + 2].lstrip(" ").startswith(":"):
         return
@@ -345,7 +351,8 @@ def _is_ordinary(word: str) -> bool:
 
 
 def _is_no_name(word: str) -> bool:
-    words, lower = vocabulary(), _CONTRACTION.sub("", word.lower())
+    words = vocabulary()
+    lower = _CONTRACTION.sub("", word.lower())
     known = (
         lower in _NEVER_NAMES
         or lower in COMMON_WORDS

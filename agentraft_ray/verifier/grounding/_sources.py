@@ -44,13 +44,15 @@ _CALENDAR = frozenset(("duration-month", "duration-year"))  # units without a fi
 _DAYS = {"duration-day": 1, "duration-week": 7}
 _MONTHS = {"duration-month": 1, "duration-year": 12}
 _MINUTES = {"duration-minute": 1, "duration-hour": 60}
-_CELSIUS, _FAHRENHEIT = "temperature-celsius", "temperature-fahrenheit"
+_CELSIUS = "temperature-celsius"
+_FAHRENHEIT = "temperature-fahrenheit"
 _ROUGH_SHARE = Decimal("0.1")  # the largest relative error of a value marked as approximate
 _BOUND_SHARE = Decimal("0.25")  # the largest relative excess over a bound such as "more than"
 _CONVERTED_SHARE = Decimal("0.02")
 # The relative tolerance of a converted value if only a key or label gives the unit.
 _LABELLED_SHARE = Decimal("0.01")
-_HALF, _ONE = Decimal("0.5"), Decimal(1)
+_HALF = Decimal("0.5")
+_ONE = Decimal(1)
 _USUAL_SCALES = (1_000, 1_000_000)
 _MAX_TABLE_YEARS = 5
 _MIN_CODE_CHARS = 4
@@ -314,13 +316,15 @@ class Sources:
     def _has_era(self, claim: Mention) -> bool:
         """Return whether `claim` names a decade or century that includes a year in a source."""
         if decade := re.fullmatch(r"(1[89]|20)?(\d0)s", claim.text):
-            first, length = int((decade[1] or "19") + decade[2]), 10
+            first = int((decade[1] or "19") + decade[2])
+            length = 10
         elif (
             claim.text.isdecimal()
             and len(claim.text) == 2
             and re.match(r"(?:st|nd|rd|th)[ -]century", claim.after)
         ):
-            first, length = 100 * (int(claim.text) - 1), 100
+            first = 100 * (int(claim.text) - 1)
+            length = 100
         else:
             return False
         return any(
@@ -373,7 +377,8 @@ class Sources:
     @cached_property
     def _offset_days(self) -> set[dt.date]:
         """The dates obtained by adding or subtracting a stated duration from a stated date."""
-        days, months = self._durations(_DAYS), self._durations(_MONTHS)
+        days = self._durations(_DAYS)
+        months = self._durations(_MONTHS)
         if len(self._dates) * (len(days) + len(months)) > _MAX_OFFSETS:
             return set()
         dates = [(date, sign) for date in self._dates if 5 <= date.year < 9_000 for sign in (1, -1)]
@@ -544,7 +549,8 @@ def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
 
 def _conversions_of(claim: Mention, written: Decimal) -> Iterator[tuple[str, Decimal, Decimal]]:
     """Yield ``(unit, value, precision)`` for the claim converted to each related unit."""
-    value, half = written * claim.size, _half_a_digit(written) * claim.size
+    value = written * claim.size
+    half = _half_a_digit(written) * claim.size
     for unit in claim.units - ANY_UNIT:
         if unit in (_CELSIUS, _FAHRENHEIT) and not {_CELSIUS, _FAHRENHEIT} <= claim.units:
             precision = max(_HALF * last_digit(written), abs(value) * _CONVERTED_SHARE)
@@ -584,7 +590,8 @@ def _has_words(phrase: str, text: str) -> bool:
     """Return whether `phrase` is in `text`, and not within a longer word."""
     at = text.find(phrase)
     while at >= 0:
-        before, after = text[at - 1 : at], text[at + len(phrase) : at + len(phrase) + 1]
+        before = text[at - 1 : at]
+        after = text[at + len(phrase) : at + len(phrase) + 1]
         if not (_is_spaced(before) and _is_spaced(phrase[0])) and not (
             _is_spaced(after) and _is_spaced(phrase[-1])
         ):

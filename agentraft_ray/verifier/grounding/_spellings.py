@@ -22,7 +22,8 @@ _DECIMAL = re.compile(r"-?(?:0|[1-9]\d*)\.\d+")
 _SHORT_YEARS = range(1950, 2050)
 _MAX_DIGITS = 20
 # A spelling must not be part of a longer number, date or time.
-_START, _END = r"(?<!\d)(?<!\d[-./,:'])", r"(?![-./,:']?\d)"
+_START = r"(?<!\d)(?<!\d[-./,:'])"
+_END = r"(?![-./,:']?\d)"
 _LEAD = re.compile(r"([-\u2212(]?)([^\W\d_]{0,12})\.?([-\u2212]?)\Z")
 _LEAD_CHARS = 15
 
@@ -47,8 +48,11 @@ def is_spelled(leaf: object, indexes: list[Index]) -> bool:
 def _spellings_of_date(date: dt.date) -> re.Pattern[str]:
     names = [name for name, number in vocabulary().months.items() if number == date.month]
     name = f"(?i:{'|'.join(map(re.escape, names))})"
-    day, month, long = f"0?{date.day}", f"0?{date.month}", f"{date.year:04}"
-    ordinal, gap = f"{day}(?i:st|nd|rd|th)?", r"[-./, ]{0,3}"
+    day = f"0?{date.day}"
+    month = f"0?{date.month}"
+    long = f"{date.year:04}"
+    ordinal = f"{day}(?i:st|nd|rd|th)?"
+    gap = r"[-./, ]{0,3}"
     # Two digits after a comma or before a word are more likely a count.
     short = rf"(?<!, )'?{long[2:]}{_END}(?! [a-z]{{3}})" if date.year in _SHORT_YEARS else "(?!)"
     year = f"(?:{long}|{short})"
@@ -71,7 +75,8 @@ def _has_amount(value: Decimal, index: Index) -> bool:
     if value in index.amounts or -value in index.amounts:
         return False  # The source has been read as this number, with a unit and a sign.
     whole, _, fraction = f"{abs(value):,f}".partition(".")
-    cents, text = fraction.rstrip("0").ljust(2, "0"), index.text
+    cents = fraction.rstrip("0").ljust(2, "0")
+    text = index.text
     if whole[-3:] not in text:
         return False
     # Three digits after one mark are decimals or thousands, depending on the language.

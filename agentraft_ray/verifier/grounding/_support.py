@@ -145,12 +145,14 @@ def unit_support(claim: Mention, stated: Mention) -> Support:
 
     A number without a unit or noun agrees with any unit.
     """
-    units, stated_units = claim.units - ANY_UNIT, stated.units - ANY_UNIT
+    units = claim.units - ANY_UNIT
+    stated_units = stated.units - ANY_UNIT
     if units and stated_units:
         return _rate_support(claim, stated) if units & stated_units else Support.NONE
     if units or stated_units:
         return _known_with_unknown(*((claim, stated) if units else (stated, claim)))
-    words, others = _words_after(claim), _words_after(stated)
+    words = _words_after(claim)
+    others = _words_after(stated)
     if (
         not words
         or not others
@@ -172,7 +174,8 @@ def _rate_support(claim: Mention, stated: Mention) -> Support:
 
     A time period is often implied, but "5 mg" is not "5 mg/kg".
     """
-    rate, stated_rate = _denominator(claim), _denominator(stated)
+    rate = _denominator(claim)
+    stated_rate = _denominator(stated)
     if rate and stated_rate:
         return Support.FULL if rate & stated_rate else Support.NONE
     is_dropped = (
@@ -184,7 +187,8 @@ def _rate_support(claim: Mention, stated: Mention) -> Support:
 
 
 def _known_with_unknown(known: Mention, other: Mention) -> Support:
-    words, units = _words_after(other), vocabulary().units
+    words = _words_after(other)
+    units = vocabulary().units
     # The unit may follow an adjective, as in "5 business days".
     if not words or any(units.get(folded(word), frozenset()) & known.units for word in words):
         return Support.FULL

@@ -274,7 +274,8 @@ class GroundingVerifier(Verifier):
     @ignoring_decimal_errors
     def _look_up(self, output: Any, given: list[Any]) -> list[_Finding] | None:
         """Return the claims that no source supports, or None if the text is too long."""
-        sources, parts = Sources(given), list(leaves(output, keys=self._keys))
+        sources = Sources(given)
+        parts = list(leaves(output, keys=self._keys))
         chars = sum(len(leaf) if isinstance(leaf, (str, bytes)) else 1 for _, leaf in parts)
         if chars + sum(index.chars for index in sources.indexes) > _MAX_CHARS:
             return None
@@ -459,11 +460,13 @@ def _claims_in_text(
     Some numbers need no source: counts of list items, labels (1., "Step 3", [1]), rating scales
     (4.5 out of 5) and numbers of decimal places.
     """
-    own, expected = set(), {"": 1}
+    own = set()
+    expected = {"": 1}
     for start, found in (
         (start, found) for start, piece in pieces(text) for found in _OWN_PART.finditer(piece)
     ):
-        word, position = (found["word"] or "").lower(), int(found["mark"] or found["part"] or 0)
+        word = (found["word"] or "").lower()
+        position = int(found["mark"] or found["part"] or 0)
         if found["source"]:
             own.add(start + found.start("source"))
         elif position in (1, expected.get(word)):

@@ -40,7 +40,8 @@ _MORE_CURRENCIES = (
     "AED ARS CLP COP EGP HKD IDR ILS KES MYR NGN NZD PHP PKR QAR SAR SGD THB TWD VND ZAR".split()
 )
 CURRENCIES = (*MAIN_CURRENCIES, *_MORE_CURRENCIES)
-PERCENT, POINTS = "concentr-percent", "concentr-percentage-point"
+PERCENT = "concentr-percent"
+POINTS = "concentr-percentage-point"
 _LONG_SCALE = {"billion": 12, "billions": 12, "trillion": 18, "trillions": 18}
 # Exponents of words that differ between languages.
 _LOCAL_SIZES = {"de": _LONG_SCALE, "fr": _LONG_SCALE, "en": {"mil": 6}}
@@ -94,7 +95,8 @@ def _load_once(load: Callable[[], _T]) -> _lru_cache_wrapper[_T]:
 
     With `cache` alone, each of a batch's first hundred verdicts would load its own copy.
     """
-    cached, lock = cache(load), threading.Lock()
+    cached = cache(load)
+    lock = threading.Lock()
 
     @cache
     @wraps(load)

@@ -223,12 +223,18 @@ def _objects(reply: str) -> Iterator[tuple[int, int]]:
 
     Quotation marks count only inside braces.
     """
-    depth, start, quoted, skip = 0, 0, False, -1
+    depth = 0
+    start = 0
+    quoted = False
+    skip = -1
     for mark in _BRACES_AND_QUOTES.finditer(reply):
-        at, char = mark.start(), mark.group()
+        at = mark.start()
+        char = mark.group()
         if depth == 0:
             if char == "{":
-                depth, start, quoted = 1, at, False
+                depth = 1
+                start = at
+                quoted = False
         elif at == skip:
             continue
         elif char == "\\":
@@ -356,7 +362,8 @@ def _contradiction_of_pass(
     verdict. Other text suggests that the model quoted a tag such as ``</think>`` from the output,
     and that the apparent verdict is still part of its reasoning.
     """
-    before, after = _prose(answer[: found.start]), _prose(answer[found.end :])
+    before = _prose(answer[: found.start])
+    after = _prose(answer[found.end :])
     text = _unescaped(answer)
     if sum(1 for _ in _VERDICT_KEY.finditer(text)) != 1 or _REJECTING_PROSE.search(text):
         return ParseFailure(

@@ -201,7 +201,9 @@ class LLMVerifier(ThresholdVerifier):
             provider, model = judge_model(provider, model)
         if provider is None:
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
-            provider, model, region = found.provider, model or found.model, region or found.region
+            provider = found.provider
+            model = model or found.model
+            region = region or found.region
         if complete_fn is None and provider not in PROVIDERS:
             raise InvalidConfig(
                 f"provider must be one of {', '.join(PROVIDERS)}, got {provider!r}. For another "
@@ -332,7 +334,8 @@ class LLMVerifier(ThresholdVerifier):
 
     @property
     def _billing(self) -> Billing:
-        url, tier = self._config.base_url, requested_tier(self._initial_config.options)
+        url = self._config.base_url
+        tier = requested_tier(self._initial_config.options)
         return Billing(self.provider, self.model, self._max_tokens, self._prices, url, tier)
 
     def needed_time_s(self) -> float:
@@ -438,7 +441,8 @@ class LLMVerifier(ThresholdVerifier):
 
     def _prepare(self, request: VerifyInput) -> tuple[JudgeSources, list[str]]:
         """Return the sources and the output's windows. This may read files and the store."""
-        text, (size, overlap) = render(request.output), self._window
+        text = render(request.output)
+        size, overlap = self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
         return JudgeSources(request), list(
@@ -449,7 +453,8 @@ class LLMVerifier(ThresholdVerifier):
         self, user: Content, timeout_s: float, spending: Spending
     ) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
         """Return the model's judgement of one window, or the reason why there is none."""
-        config, deadline = self._config, time.monotonic() + timeout_s
+        config = self._config
+        deadline = time.monotonic() + timeout_s
 
         async def probe(system: str, user: Content) -> Completion | VerifierFault:
             reply = await self._request(
@@ -495,7 +500,8 @@ class LLMVerifier(ThresholdVerifier):
         """
         if lack := self._model_problem():
             return VerifierFault(FaultKind.UNAVAILABLE, f"the verifier {lack}", self._source)
-        billing, prompt = self._billing, system + text_in(user)
+        billing = self._billing
+        prompt = system + text_in(user)
         max_cost = await billing.max_cost(prompt, self._output_limit(config), attached_tokens(user))
         await spending.permit(max_cost)
         with spending.call(max_cost) as call:
@@ -550,7 +556,8 @@ class LLMVerifier(ThresholdVerifier):
             return verdict
         if verdict.blame == request.step.name or not len(vars(request)["history"]):
             return replace(verdict, blame=None)  # The hint cannot be meant for another step.
-        hint, reasoning = CORRECTION_HINTS[verdict.error_type], verdict.reasoning or verdict.hint
+        hint = CORRECTION_HINTS[verdict.error_type]
+        reasoning = verdict.reasoning or verdict.hint
         return replace(verdict, blame=None, hint=hint, reasoning=reasoning or "")
 
     def _not_passed(

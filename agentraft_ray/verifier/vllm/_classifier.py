@@ -79,7 +79,8 @@ def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
 
     They are plain data, as in the logs that training reads.
     """
-    outputs, values = dict(request.history), {}
+    outputs = dict(request.history)
+    values = {}
     for name in names:
         with suppress(NonRetryableError):
             value = (

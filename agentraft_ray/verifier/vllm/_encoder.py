@@ -38,13 +38,15 @@ class Encoder:
         ).to(device)
         self._head = None
         if mode == "head":  # The head is linear, so it can be applied after averaging.
-            self._head, self._model.classifier = self._model.classifier, torch.nn.Identity()
+            self._head = self._model.classifier
+            self._model.classifier = torch.nn.Identity()
         self.hidden_size: int = self._model.config.hidden_size
         self.description = f"transformers-{transformers.__version__}-{device}-float32"
 
     def means(self, inputs: Sequence[list[int]]) -> Any:
         """Return a tensor of the shape (inputs, hidden size). A head averages only the output."""
-        device, padding = self._model.device, self._model.config.pad_token_id or 0
+        device = self._model.device
+        padding = self._model.config.pad_token_id or 0
         with torch.inference_mode():
             means = torch.empty(len(inputs), self.hidden_size, device=device)
             for positions in _passes(inputs):

@@ -92,7 +92,9 @@ class ModelVerifier(ThresholdVerifier):
     ) -> None:
         if max_windows < 1:
             raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
-        self._model, self._settings, files = model, model.settings, model.files
+        self._model = model
+        self._settings = model.settings
+        files = model.files
         self._prompter = replace(model.prompter(max_windows), rubric=Rubric(rubric))
         self._set_threshold(files.pass_threshold if pass_threshold is None else pass_threshold)
         if files.forced:
@@ -112,7 +114,8 @@ class ModelVerifier(ThresholdVerifier):
         Raises:
             InvalidConfig: The model was trained that way, but its list of rows cannot be read.
         """
-        version, is_trained = self._model.files.version, self._settings.mode in ENCODER_MODES
+        version = self._model.files.version
+        is_trained = self._settings.mode in ENCODER_MODES
         if version is None or not (is_trained or TRAINING_RECORD in version):
             return []
         rows = version.json(TRAINING_RECORD).get("rows")
@@ -156,7 +159,8 @@ class ModelVerifier(ThresholdVerifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
             return empty_rejection(self.name)
-        started, spending = time.perf_counter(), request.spending.part()
+        started = time.perf_counter()
+        spending = request.spending.part()
 
         async def score(inputs: Sequence[Input]) -> Scores | VerifierFault:
             limit = self._settings.max_prompt_tokens
@@ -211,7 +215,8 @@ class ModelVerifier(ThresholdVerifier):
     def _read_row(self, request: VerifyInput) -> _ClassRow | str:
         """Return the classifier's view of a request, or the reason for an abstention."""
         classifier = _classifier_of(self._model.files)
-        field, inputs = classifier.config.field, classifier.config.inputs
+        field = classifier.config.field
+        inputs = classifier.config.inputs
         values = named_values(request, inputs.names)
         if not values:
             raise InvalidConfig(

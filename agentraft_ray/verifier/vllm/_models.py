@@ -117,7 +117,8 @@ def open_model(
     """
     name = os.fspath(model)
     if is_remote and is_hub_id(name):
-        title, form = f"{name}@{revision}" if revision else name, form_of(name)
+        title = f"{name}@{revision}" if revision else name
+        form = form_of(name)
         kind = "generate" if form else kind or "classify"
         return ModelFiles(name, title, "", kind, LABELS, MAX_PROMPT_TOKENS, form=form)
     return _validated(name, resolve(name, revision), kind)
@@ -382,7 +383,8 @@ def _shapes(source: ModelVersion, weights: str) -> dict[str, list[int]]:
 
     The format is that of huggingface/safetensors 0.x.
     """
-    file, size = f"{source}/{weights}", source.sizes[weights]
+    file = f"{source}/{weights}"
+    size = source.sizes[weights]
     length = int.from_bytes(source.read_start(weights, 8), "little")
     data = source.read_start(weights, 8 + length) if length <= _MAX_HEADER_BYTES else b""
     try:

@@ -49,7 +49,8 @@ __all__ = ["ServedModel", "generator_settings"]
 _SOURCE = "vllm"
 _DEFAULT_MAX_LORA_RANK = 64
 # Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
-_SMALL_ENCODER_BYTES, _SMALL_ENCODER_GPUS = 1024**3, 0.25
+_SMALL_ENCODER_BYTES = 1024**3
+_SMALL_ENCODER_GPUS = 0.25
 _SUM_TOLERANCE = 0.02
 _TIME_SHARE = 0.9  # A fault must arrive before the caller's own timeout, which names no cause.
 
@@ -117,7 +118,8 @@ class ServedModel:
         Raises:
             InvalidConfig: The model was trained on another version of the prompt.
         """
-        files, settings = self.files, self.settings
+        files = self.files
+        settings = self.settings
         prompter = Prompter(
             settings.mode, settings.max_prompt_tokens, files.separator, self.form, max_windows
         )
@@ -188,14 +190,13 @@ class ServedModel:
         self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
         """Score the inputs on the user's server, with rate limits and a circuit breaker."""
-        connections, started, endpoint = (
-            scope.connections,
-            time.monotonic(),
-            f"vllm:{self._served_name}@{self.host}",
-        )
+        connections = scope.connections
+        started = time.monotonic()
+        endpoint = f"vllm:{self._served_name}@{self.host}"
 
         async def connect() -> ServerClient:
-            source, timeout_s = f"vllm:{self.host}", self._limits.connect_timeout_s
+            source = f"vllm:{self.host}"
+            timeout_s = self._limits.connect_timeout_s
             return await ServerClient.open(
                 self._base_url, source, api_key=self._api_key, connect_timeout_s=timeout_s
             )
@@ -212,10 +213,8 @@ class ServedModel:
                 self._served_name, self.settings, inputs, f"vllm-at-{self.host}"
             )
 
-        names, left_s = (
-            model_names("vllm", self._served_name, self._base_url),
-            max(0.0, timeout_s - (time.monotonic() - started)),
-        )
+        names = model_names("vllm", self._served_name, self._base_url)
+        left_s = max(0.0, timeout_s - (time.monotonic() - started))
         return await connections.endpoint(endpoint, self._limits).ask(
             connections.guard, send, left_s, names
         )

@@ -78,13 +78,15 @@ _log = logging.getLogger("agentraft_ray")
 _SOURCE = "vllm"
 _POLL_S = 0.2
 _EXIT_TIMEOUT_S = 10.0
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 5.0, 300.0
+_MIN_BACKOFF_S = 5.0
+_MAX_BACKOFF_S = 300.0
 _STABLE_S = 120.0  # a server that has run this long is restarted without a delay
 _PROBE_AFTER_S = 30.0  # probe a server that has left requests unanswered for this long
 _PROBE_TIMEOUT_S = 300.0
 _METRICS_TIMEOUT_S = 10.0
 _LOG_TAIL_BYTES = 64 * 1024
-_LOG_TAIL_LINES, _LOG_LINE_CHARS = 20, 300
+_LOG_TAIL_LINES = 20
+_LOG_LINE_CHARS = 300
 _KEEP_LOGS_S = 7 * 24 * 3_600
 # vLLM aborts its start with this message if a neighbour on the GPU frees memory meanwhile.
 _DISTURBED = "Error in memory profiling"
@@ -206,7 +208,8 @@ class SupervisedServer:
         if settings.adapter and self._lora_problem:
             message = f"vLLM cannot load the adapter {settings.adapter}: {self._lora_problem}"
             return VerifierFault(FaultKind.UNAVAILABLE, message, _SOURCE)
-        client, name = await self._client(), settings.adapter_digest or BASE_MODEL
+        client = await self._client()
+        name = settings.adapter_digest or BASE_MODEL
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
         result = await send(client, name)
         if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
@@ -248,7 +251,8 @@ class SupervisedServer:
                 )
 
     async def _supervise(self) -> None:
-        backoff_s, kind = 0.0, FaultKind.UNAVAILABLE
+        backoff_s = 0.0
+        kind = FaultKind.UNAVAILABLE
         while True:
             self._ready_at = None
             try:
@@ -287,7 +291,8 @@ class SupervisedServer:
                 )
                 self.state = self.state._replace(pid=process.pid)
                 version = await self._wait_for_start(process, client)
-            self._ready_at, self._unanswered_since = time.monotonic(), math.inf
+            self._ready_at = time.monotonic()
+            self._unanswered_since = math.inf
             self.state = self.state._replace(
                 engine=describe(self.settings, path, version), fault=None
             )

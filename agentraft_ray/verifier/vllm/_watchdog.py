@@ -44,7 +44,8 @@ def _watch(owner: int, server: int, folder: str) -> None:
 
 
 def _main(folder: str, *command: str) -> None:
-    owner, server = os.getppid(), os.getpid()
+    owner = os.getppid()
+    server = os.getpid()
     if os.fork() == 0:
         _watch(owner, server, folder)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
