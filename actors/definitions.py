@@ -249,13 +249,12 @@ def definition_of(
     if isinstance(pipeline, str):
         modules.insert(0, pipeline.partition(":")[0])
     pipeline_path = pipeline if isinstance(pipeline, str) else path_of(as_declared(found), modules)
-    verifier_path = (
-        verifier
-        if isinstance(verifier, str)
-        else ""
-        if verifier is None
-        else path_of(verifier, modules)
-    )
+    if isinstance(verifier, str):
+        verifier_path = verifier
+    elif verifier is None:
+        verifier_path = ""
+    else:
+        verifier_path = path_of(verifier, modules)
     by_value: dict[str, Any] = {}
     if not pipeline_path:
         by_value["pipeline"] = found

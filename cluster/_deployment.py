@@ -60,7 +60,11 @@ def nearest() -> str:
     """Return the deployment to join without a name: this job's, the only one, or the default."""
     found = running()
     own = own_name()
-    return own if own in found else found[0] if len(found) == 1 else names.DEFAULT
+    if own in found:
+        return own
+    if len(found) == 1:
+        return found[0]
+    return names.DEFAULT
 
 
 def describe(name: str) -> DeploymentSpec:

@@ -22,6 +22,7 @@ from agentraft_ray.errors import InvalidConfig
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import RunSettings
+    from agentraft_ray.checkpoint import CheckpointStore
     from agentraft_ray.client import Client
 
 __all__ = [
@@ -347,11 +348,11 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
 
     has_runs = deployment.store != "embedded" or data_directory(deployment.directory).is_dir()
     # A read-only command must not create the data directory.
-    store = (
-        store_of(deployment if follows else impatient(deployment))
-        if has_runs
-        else InMemoryCheckpointStore()
-    )
+    store: CheckpointStore
+    if has_runs:
+        store = store_of(deployment if follows else impatient(deployment))
+    else:
+        store = InMemoryCheckpointStore()
     client = Client(store, cipher_of(deployment), lease_ttl_s=deployment.lease_ttl_s)
     try:
         await store.open()

@@ -244,7 +244,8 @@ def retry(
       agentraft retry invoice-7 --step read --undone pay
       agentraft retry memo-17 --step check --pipeline memos:pipeline
     """  # noqa: D301
-    if fresh if step is not None else new_id or new_keys:
+    is_fork = step is not None
+    if (is_fork and fresh) or (not is_fork and (new_id or new_keys)):
         raise click.UsageError("--id and --new-keys require --step, and --fresh excludes it.")
     given = dict(settings.given)
     # The budget of a retry belongs to the run, and not to its pipeline.
@@ -371,7 +372,10 @@ def _report(
 ) -> int:
     if printer.as_json:
         documents = [_document(result) for result in results]
-        printer.document((documents[0] if documents else {}) if is_single else {"runs": documents})
+        if is_single:
+            printer.document(documents[0] if documents else {})
+        else:
+            printer.document({"runs": documents})
     elif is_single:
         for result in results:
             _print_result(printer, result)

@@ -107,7 +107,12 @@ def serve(
         _print_token(printer, new_token, scopes)
         return
     add_project_to_path()
-    extras = ["ray-serve"] if ray_serve else ["cluster", "serve"] if cluster else ["serve"]
+    if ray_serve:
+        extras = ["ray-serve"]
+    elif cluster:
+        extras = ["cluster", "serve"]
+    else:
+        extras = ["serve"]
     require_extra("The HTTP server", *extras)
     from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415

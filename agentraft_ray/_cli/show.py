@@ -438,13 +438,12 @@ def _print_steps(printer: Printer, view: RunView) -> None:
     rows = []
     for step in view.steps_shown:
         verdict = step.verdict
-        outcome = (
-            ""
-            if verdict is None
-            else verdict.kind
-            if verdict.kind != "reject"
-            else verdict.error_type
-        )
+        if verdict is None:
+            outcome = ""
+        elif verdict.kind != "reject":
+            outcome = verdict.kind
+        else:
+            outcome = verdict.error_type
         rows.append(
             (
                 step.name,

@@ -203,6 +203,12 @@ class RunMachine(Run):
         state = self.state
         finished = state.finished
         entries = self._wait_entries()
+        if finished is not None:
+            status = "finished"
+        elif state.parked is None:
+            status = "open"
+        else:
+            status = "parked"
         ready = Ready(
             self.token,
             self._index,
@@ -213,7 +219,7 @@ class RunMachine(Run):
             self._blobs,
             self._needs,
             self._taken,
-            "finished" if finished is not None else "open" if state.parked is None else "parked",
+            status,
             "" if finished is None else finished.outcome,
             self._commands,
             state.committed,

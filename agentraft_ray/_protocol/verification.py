@@ -857,13 +857,12 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     attempt.phase = Phase.APPROVAL
     attempt.due = None
     approval = attempt.certificate.approval
-    why = (
-        _undecided_reason(run, attempt.certificate)
-        if not attempt.certificate.passed
-        else ""
-        if approval in (APPROVAL_NEEDED, APPROVAL_NOT_NEEDED)
-        else approval
-    )
+    if not attempt.certificate.passed:
+        why = _undecided_reason(run, attempt.certificate)
+    elif approval in (APPROVAL_NEEDED, APPROVAL_NOT_NEEDED):
+        why = ""
+    else:
+        why = approval
     if attempt.certificate.is_held and (earlier := run.state.decisions.of(attempt.step)):
         why = "; ".join(filter(None, [why, describe(earlier[-1], run.state.subject(attempt.step))]))
     cause = attempt.certificate.cause

@@ -285,13 +285,12 @@ class Billing:
         if isinstance(answer, VerifierFault):
             return None if answer.kind in MAY_BE_BILLED else FREE
         if not isinstance(answer, Completion) or not answer.tokens_in + answer.tokens_out:
-            reply_text = (
-                answer.text
-                if isinstance(answer, Completion)
-                else answer
-                if isinstance(answer, str)
-                else ""
-            )
+            if isinstance(answer, Completion):
+                reply_text = answer.text
+            elif isinstance(answer, str):
+                reply_text = answer
+            else:
+                reply_text = ""
             return Cost((len(prompt) + len(reply_text)) // _CHARS_PER_TOKEN, None)
         return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
 

@@ -262,7 +262,12 @@ def choose(environ: Mapping[str, str]) -> FoundModel:
         VerifierUnavailable: The environment selects no provider.
     """
     forced = _forced_name(environ)
-    name = forced if forced in PROVIDERS else None if forced else _first_with_credentials(environ)
+    if forced in PROVIDERS:
+        name = forced
+    elif forced:
+        name = None
+    else:
+        name = _first_with_credentials(environ)
     if name is None:
         known = ", ".join(PROVIDERS)
         raise VerifierUnavailable(

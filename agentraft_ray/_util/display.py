@@ -48,13 +48,11 @@ def cost_text(cost: CostView) -> str:
 def duration_text(seconds: float) -> str:
     """Format a duration, such as "45s", "2m05s" or "3h20m"."""
     minutes, rest = divmod(round(seconds), 60)
-    return (
-        f"{minutes // 60}h{minutes % 60:02}m"
-        if minutes >= 60
-        else f"{minutes}m{rest:02}s"
-        if minutes
-        else f"{rest}s"
-    )
+    if minutes >= 60:
+        return f"{minutes // 60}h{minutes % 60:02}m"
+    if minutes:
+        return f"{minutes}m{rest:02}s"
+    return f"{rest}s"
 
 
 def html_table(columns: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> str:

@@ -457,7 +457,9 @@ def _endpoint_of(error: BaseException) -> str:
     holder = _read(error, "conn") or _read(error, "pool") or error
     host = _read(holder, "host")
     port = _read(holder, "port")
-    return (f"{host}:{port}" if port else host) if isinstance(host, str) else ""
+    if not isinstance(host, str):
+        return ""
+    return f"{host}:{port}" if port else host
 
 
 def _read(holder: Any, name: str) -> Any:

@@ -326,13 +326,13 @@ class Codec:
         """
         for key, item in entries:
             kind = type(item)
-            if (
-                item.isascii()
-                if kind is str
-                else _INT_MIN <= item <= _INT_MAX
-                if kind is int
-                else kind in _UNCHECKED
-            ):
+            if kind is str:
+                is_direct = item.isascii()
+            elif kind is int:
+                is_direct = _INT_MIN <= item <= _INT_MAX
+            else:
+                is_direct = kind in _UNCHECKED
+            if is_direct:
                 continue
             try:
                 container[key] = self._tree(item, depth + 1)

@@ -420,11 +420,12 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     for position, (step, output) in enumerate(
         zip(pipeline.block, output_types(pipeline), strict=True)
     ):
-        parents = (
-            pipeline.parents(position)
-            if pipeline.repeats == 1
-            else ((position - 1,) if position else ())
-        )
+        if pipeline.repeats == 1:
+            parents = pipeline.parents(position)
+        elif position:
+            parents = (position - 1,)
+        else:
+            parents = ()
         stages = step.vote.stages if step.vote else ()
         retries = retry.max_retries if step.max_retries is None else step.max_retries
         steps.append(

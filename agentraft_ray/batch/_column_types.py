@@ -85,7 +85,12 @@ class ColumnType:
         name, _, rest = text.partition(":")
         if name == "computed":
             return replace(cls.parse(rest), is_computed=True)
-        parts = json.loads(rest) if name == "record" else {ITEM: rest} if rest else {}
+        if name == "record":
+            parts = json.loads(rest)
+        elif rest:
+            parts = {ITEM: rest}
+        else:
+            parts = {}
         return cls(name, {key: cls.parse(part) for key, part in parts.items()})
 
     def __str__(self) -> str:

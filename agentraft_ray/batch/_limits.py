@@ -93,10 +93,14 @@ def _rows_covered(head: Head) -> int:
         (usd, left.nano_usd, head.largest.nano_usd),
     )
     return min(
-        (rest // largest if largest else sys.maxsize) if rest else -1
-        for limit, rest, largest in resources
-        if limit is not None
+        _rows_within(rest, largest) for limit, rest, largest in resources if limit is not None
     )
+
+
+def _rows_within(rest: int, largest: int) -> int:
+    if not rest:
+        return -1
+    return rest // largest if largest else sys.maxsize
 
 
 def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "paused"]:

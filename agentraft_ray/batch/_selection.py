@@ -95,7 +95,12 @@ def statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowSta
             f"{unknown.pop()!r}."
         )
     given = filters.get("status")
-    wanted = ROW_STATUSES if given is None else (given,) if isinstance(given, str) else tuple(given)
+    if given is None:
+        wanted = ROW_STATUSES
+    elif isinstance(given, str):
+        wanted = (given,)
+    else:
+        wanted = tuple(given)
     if not set(wanted) <= set(ROW_STATUSES):
         raise InvalidConfig(
             f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."

@@ -107,6 +107,12 @@ def _format(value: Any, line: str) -> Iterator[str]:
             yield repr(value)
 
 
+def _moment_type(iso_text: str) -> str:
+    if "T" in iso_text:
+        return "datetime"
+    return "time" if ":" in iso_text else "date"
+
+
 def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
     match kind:
         case "tuple":
@@ -123,12 +129,7 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
         case "text" | "collection":
             yield from _items(f"{content[0]}(", content[1:], ")", line)
         case "moment":
-            yield from _items(
-                "datetime(" if "T" in content[0] else "time(" if ":" in content[0] else "date(",
-                content,
-                ")",
-                line,
-            )
+            yield from _items(f"{_moment_type(content[0])}(", content, ")", line)
         case "file":
             file = restored_file(content)
             location = f"{_quoted(file.location, line)}, " if file.location else ""
@@ -397,16 +398,18 @@ def _pattern(value: str, *, is_quoted: bool) -> str:
     For example, "5" matches neither "150" nor "5.2".
     """
     words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
-    before = (
-        r"(?<!\d)(?<!\d[.,])"
-        if value[0].isdigit()
-        else r"(?<![A-Za-z])"
-        if value[0].isalpha()
-        else ""
-    )
-    after = (
-        r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
-    )
+    if value[0].isdigit():
+        before = r"(?<!\d)(?<!\d[.,])"
+    elif value[0].isalpha():
+        before = r"(?<![A-Za-z])"
+    else:
+        before = ""
+    if value[-1].isdigit():
+        after = r"(?![.,]?\d)"
+    elif value[-1].isalpha():
+        after = r"(?![A-Za-z])"
+    else:
+        after = ""
     space = r'(?:\s|\\n"\n *"|\\t)+' if is_quoted else r"\s+"
     # A long value may have been truncated, so it need not end at a boundary.
     return (

@@ -59,7 +59,11 @@ def status_of(meta: RunMeta) -> RunStatusName:
 
 
 def _outcome(name: str) -> RunStatusName:
-    return "succeeded" if name == "succeeded" else "cancelled" if name == "cancelled" else "failed"
+    if name == "succeeded":
+        return "succeeded"
+    if name == "cancelled":
+        return "cancelled"
+    return "failed"
 
 
 async def live_metas(store: RunStore, run_ids: Sequence[str]) -> list[tuple[str, RunMeta]]:
@@ -324,11 +328,11 @@ async def _matching(
         is_match = wanted.matches(
             entry.run_id, *(("", "") if label is None else (label.pipeline, label.goal))
         )
-        if not is_match and (
-            not stored
-            if label is None
-            else label.is_cut and wanted.pipeline in {"", label.pipeline}
-        ):
+        if label is None:
+            is_incomplete = not stored
+        else:
+            is_incomplete = label.is_cut and wanted.pipeline in {"", label.pipeline}
+        if not is_match and is_incomplete:
             is_match = await _log_matches(logs, wanted, entry.run_id)
         if is_match:
             found.append(entry)

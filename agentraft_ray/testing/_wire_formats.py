@@ -323,7 +323,14 @@ def _anthropic_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]
     content += [
         {"type": "tool_use", "id": key, "name": name, "input": given} for key, name, given in calls
     ]
-    stop = reply.stop or ("refusal" if reply.refusal else "tool_use" if calls else "end_turn")
+    if reply.stop:
+        stop = reply.stop
+    elif reply.refusal:
+        stop = "refusal"
+    elif calls:
+        stop = "tool_use"
+    else:
+        stop = "end_turn"
     return {
         "id": "msg_1",
         "type": "message",
@@ -490,13 +497,12 @@ def _parse_gemini(
     found: re.Match[str], headers: dict[str, str], body: dict[str, Any]
 ) -> ProviderRequest:
     settings = body.get("generationConfig", {})
-    mechanism = (
-        "schema"
-        if settings.get("responseJsonSchema")
-        else "json"
-        if settings.get("responseMimeType")
-        else "prompt"
-    )
+    if settings.get("responseJsonSchema"):
+        mechanism = "schema"
+    elif settings.get("responseMimeType"):
+        mechanism = "json"
+    else:
+        mechanism = "prompt"
     system = "".join(
         part.get("text", "") for part in body.get("systemInstruction", {}).get("parts", ())
     )

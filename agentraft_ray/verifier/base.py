@@ -522,7 +522,13 @@ def is_long(output: Any) -> bool:
         if isinstance(item, (str, bytes)):
             size += len(item)
         elif item is not None and not isinstance(item, (int, float)):
-            fields = item if type(item) is dict else None if type(item) is list else fields_of(item)
+            fields: Mapping[Any, Any] | None
+            if type(item) is dict:
+                fields = item
+            elif type(item) is list:
+                fields = None
+            else:
+                fields = fields_of(item)
             items = (
                 item if fields is None and isinstance(item, (list, tuple, Set)) else fields or ()
             )

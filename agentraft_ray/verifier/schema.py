@@ -282,10 +282,7 @@ def _kinds_of(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[
     if not _STRUCTURE_KEYS.isdisjoint(schema):
         return {"object"}
     values = schema.get("enum", [schema["const"]] if "const" in schema else [])
-    kinds = {
-        "string" if isinstance(value, str) else "null" if value is None else "number"
-        for value in values
-    }
+    kinds = {_json_type(value) for value in values}
     options = [
         option
         for option in schema.get("anyOf") or schema.get("oneOf") or ()
@@ -376,7 +373,12 @@ def _flaw_of(error: Any) -> _Flaw:
         f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
     )
     if value is None or isinstance(value, (dict, list)):
-        actual = "null" if value is None else "an object" if isinstance(value, dict) else "an array"
+        if value is None:
+            actual = "null"
+        elif isinstance(value, dict):
+            actual = "an object"
+        else:
+            actual = "an array"
         return _Flaw(path, f"{problem}, got {actual}", False)
     return _Flaw(path, f"{problem}, got", False, quoted(value, path=path))
 
@@ -447,3 +449,9 @@ def _path(parts: Any) -> str:
     for part in parts:
         joined += f"[{part}]" if isinstance(part, int) else f".{part}"
     return joined.lstrip(".")
+
+
+def _json_type(constant: object) -> str:
+    if isinstance(constant, str):
+        return "string"
+    return "null" if constant is None else "number"

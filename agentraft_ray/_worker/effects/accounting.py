@@ -273,8 +273,12 @@ class Accounting:
         """Return True if a call needs an answer about an effect that it resembles."""
         history = self._history
         record = effect.record
+        if known.is_child:
+            is_same_call = call.equals(effect)
+        else:
+            is_same_call = record.name == call.once_name
         # The user's permission to skip effects covers neither of these two cases.
-        if call.equals(effect) if known.is_child else record.name == call.once_name:
+        if is_same_call:
             return not history.is_covered(known)
         if known.may_be_skipped or (record.key == call.key and not known.is_child):
             return False

@@ -117,13 +117,17 @@ def _describe(error: BaseException, depth: int) -> dict[str, Any]:
         },
         **vars(error),
     }
+    if _is_plain(error.args):
+        args = error.args
+    elif is_group:
+        args = (getattr(error, "message", text),)
+    else:
+        args = (text,)
     return {
         "classes": [_name_of(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
         "module": type(error).__module__,
         "text": text,
-        "args": error.args
-        if _is_plain(error.args)
-        else (getattr(error, "message", text) if is_group else text,),
+        "args": args,
         "attributes": {
             name: value
             for name, value in attributes.items()

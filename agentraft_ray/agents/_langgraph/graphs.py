@@ -339,13 +339,13 @@ def _tool_calls(state: Any) -> list[Any]:
             return [call]
         case [*_, {"type": "tool_call"}]:
             return list(state)
-    messages = (
-        state
-        if isinstance(state, list)
-        else state.get("messages")
-        if isinstance(state, dict)
-        else getattr(state, "messages", None)
-    )
+    messages: Any
+    if isinstance(state, list):
+        messages = state
+    elif isinstance(state, dict):
+        messages = state.get("messages")
+    else:
+        messages = getattr(state, "messages", None)
     return next(
         (
             list(message.tool_calls)

@@ -230,13 +230,11 @@ class Containers:
 
 
 def _items(container: Any) -> Any:
-    return (
-        container.values()
-        if isinstance(container, dict)
-        else container
-        if isinstance(container, list)
-        else ()
-    )
+    if isinstance(container, dict):
+        return container.values()
+    if isinstance(container, list):
+        return container
+    return ()
 
 
 def _written_keys(output: Any) -> Iterator[str]:

@@ -212,11 +212,12 @@ class ArchiveFiles:
         for file in self.location.files(self.folder):
             base = file.name.removeprefix(f"{self.folder}/").removeprefix("_index/")
             match = _NAME.fullmatch(base.removesuffix(".parquet"))
-            if (
-                int(match[1]) < now_s
-                if match
-                else _STAGED.fullmatch(base) and file.modified_s < now_s - _STAGED_MAX_AGE_S
-            ):
+            if match:
+                has_expired = int(match[1]) < now_s
+            else:
+                is_staged = _STAGED.fullmatch(base) is not None
+                has_expired = is_staged and file.modified_s < now_s - _STAGED_MAX_AGE_S
+            if has_expired:
                 self.location.delete(file.name)
 
 

@@ -217,13 +217,12 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
 
     `leased` is True if the entry claims the run from an owner whose lease is alive.
     """
-    wide = (
-        2
-        if entry.reopens
-        else 1
-        if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished"
-        else 0
-    )
+    if entry.reopens:
+        wide = 2
+    elif entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished":
+        wide = 1
+    else:
+        wide = 0
     item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
     name = entry.append_id
     head = entry.head

@@ -62,13 +62,11 @@ def redact(url: str) -> str:
     """Return a URL with its passwords masked, even if the URL is malformed."""
     scheme, mark, rest = url.partition("://")
     if not mark:
-        return (
-            f"***{url[url.rindex('@') :]}"
-            if "@" in url
-            else "***"
-            if "pass" in url.lower()
-            else url
-        )
+        if "@" in url:
+            return f"***{url[url.rindex('@') :]}"
+        if "pass" in url.lower():
+            return "***"
+        return url
     credentials, at, address = rest.rpartition("@")
     if at:
         user, colon, _ = credentials.partition(":")

@@ -343,9 +343,11 @@ def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
     """Return the given faults, or the default faults for None. Raises InvalidConfig."""
     found = []
     known = {**FAULTS, **OPTIONAL_FAULTS}
-    for entry in (
-        FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults
-    ):
+    if faults is None:
+        faults = FAULTS
+    elif isinstance(faults, str | Fault):
+        faults = [faults]
+    for entry in faults:
         if not isinstance(entry, Fault) and not (isinstance(entry, str) and entry in known):
             raise InvalidConfig(
                 f"a fault must be a Fault or one of {', '.join(known)}, got {entry!r:.100}."

@@ -574,15 +574,13 @@ def _as_recorded(value: Any, like: Any) -> Any:
 def _empty(annotation: Any) -> Any:
     """Return the default stub for a function with this return annotation."""
     kind = getattr(annotation, "__origin__", annotation)
-    return (
-        _STUB_TEXT
-        if kind is str
-        else True
-        if kind is bool
-        else kind()
-        if kind in (int, float, dict, list)
-        else None
-    )
+    if kind is str:
+        return _STUB_TEXT
+    if kind is bool:
+        return True
+    if kind in (int, float, dict, list):
+        return kind()
+    return None
 
 
 def _like(received: Any, value: Any) -> Any:

@@ -251,7 +251,11 @@ def _shape(value: Any) -> str:
     Values of the same category are easily confused with each other.
     """
     if type(value) is str:
-        return "prose" if is_prose(value) else "digits" if re.search(r"\d", value) else "words"
+        if is_prose(value):
+            return "prose"
+        if re.search(r"\d", value):
+            return "digits"
+        return "words"
     return (
         type(value).__name__
         if _is_number(value) or isinstance(value, dt.date | dt.time | uuid.UUID)
@@ -263,13 +267,12 @@ def _flip(part: Part, _: FaultContext) -> Iterator[Any]:
     if type(part.value) is bool:
         yield not part.value
     elif opposite := _OPPOSITES.get(_text(part).lower()):
-        yield (
-            opposite.upper()
-            if part.value.isupper()
-            else opposite.title()
-            if part.value.istitle()
-            else opposite
-        )
+        if part.value.isupper():
+            yield opposite.upper()
+        elif part.value.istitle():
+            yield opposite.title()
+        else:
+            yield opposite
 
 
 def _negation(part: Part, context: FaultContext) -> Iterator[Any]:

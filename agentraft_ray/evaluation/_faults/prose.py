@@ -205,9 +205,12 @@ def _other_date(old: str, kind: str | None, random: Random) -> str | None:
             return None
     first = re.search(r"\d+", old)
     assert first is not None
-    limits = (
-        range(1, 29) if kind == "day" else range(13, 24) if int(first[0]) > 12 else range(1, 12)
-    )
+    if kind == "day":
+        limits = range(1, 29)
+    elif int(first[0]) > 12:
+        limits = range(13, 24)
+    else:
+        limits = range(1, 12)
     new = random.choice([number for number in limits if number != int(first[0])])
     return _with_ordinal(_replace(first, f"{new:02}" if first[0].startswith("0") else str(new)))
 
@@ -305,17 +308,13 @@ def negate(text: str, random: Random) -> Iterator[str]:
             )
             yield _replace(sentence, _replace(negative, positive))
         elif not _OTHER_NEGATIVE.search(sentence[0]) and (verb := _VERB.search(sentence[0])):
-            yield _replace(
-                sentence,
-                _replace(
-                    verb,
-                    f"{verb[1]} no"
-                    if verb[1]
-                    else "cannot"
-                    if verb[0] == "can"
-                    else f"{verb[0]} not",
-                ),
-            )
+            if verb[1]:
+                negated = f"{verb[1]} no"
+            elif verb[0] == "can":
+                negated = "cannot"
+            else:
+                negated = f"{verb[0]} not"
+            yield _replace(sentence, _replace(verb, negated))
 
 
 def drop_item(text: str, random: Random) -> Iterator[str]:

@@ -163,7 +163,12 @@ def _examples(
             correct = output
         if correct is None and case.answer is not ...:
             unmatched.append(f"{case.answer!r:.80} ({source.place})")
-        is_wrong = (correct != output) if correct else (True if is_labelled else None)
+        if correct:
+            is_wrong = correct != output
+        elif is_labelled:
+            is_wrong = True
+        else:
+            is_wrong = None
         # A record may have been marked as wrong because of another field.
         is_certain = correct is not None or (is_labelled and _has_one_value(case.request.output))
         if is_labelled and not is_certain:

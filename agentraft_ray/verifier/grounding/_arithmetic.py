@@ -268,11 +268,11 @@ class Arithmetic:
         )
         if is_shown or _is_structural(number, expression) or self._sources.has_unsized(number):
             return Support.FULL
-        if (
-            self._explain(claim)
-            if number is claim.mention
-            else self._repeats(Claim(number, Support.NONE))
-        ):
+        if number is claim.mention:
+            is_supported = bool(self._explain(claim))
+        else:
+            is_supported = self._repeats(Claim(number, Support.NONE))
+        if is_supported:
             return Support.FULL
         return max(
             claim.support,

@@ -157,7 +157,8 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
                 if _is_spelled_out(entry.expression)
             ]
         else:
-            pending = (label or (pending[0] if pending else []), current) if current else None
+            earlier = pending[0] if pending else []
+            pending = (label or earlier, current) if current else None
             _add_leading_result(label, sides[1], current)
     return found
 
@@ -409,11 +410,10 @@ def _parse(stack: list[_Token], min_precedence: int) -> Node | None:
     ):
         operator = stack.pop().text
         right = _parse(stack, _PRECEDENCE[operator])
-        left = (
-            None
-            if right is None
-            else Operation("/" if operator == "frac" else operator, left, right)
-        )
+        if right is None:
+            left = None
+        else:
+            left = Operation("/" if operator == "frac" else operator, left, right)
     return left
 
 

@@ -582,7 +582,8 @@ def _period(stated: str, start: int) -> Mention:
     """Parse a fiscal period into a code such as "Q3 2025". Either part may be missing."""
     part = re.match(r"([QH])(\d)|(\d)([QH])", stated)
     digits = re.sub(r"\D", "", stated[2:])
-    year = f"{19 if digits > '69' else 20}{digits}" if len(digits) == 2 else digits
+    century = "19" if digits > "69" else "20"
+    year = century + digits if len(digits) == 2 else digits
     return Mention(
         stated, start, code=f"{(part[1] or part[4]) + (part[2] or part[3]) if part else ''} {year}"
     )
@@ -602,7 +603,10 @@ def _days(stated: str, *, year_first: bool) -> frozenset[Day]:
     if year_first:
         orders = [(numbers[0] if len(numbers) == 3 else None, numbers[-2], numbers[-1])]
     else:
-        year = None if len(numbers) == 2 else numbers[2] + (2000 if numbers[2] < 100 else 0)
+        if len(numbers) == 2:
+            year = None
+        else:
+            year = numbers[2] + (2000 if numbers[2] < 100 else 0)
         orders = [(year, numbers[1], numbers[0])]
         if "/" in stated:  # the month may come first
             orders.append((year, numbers[0], numbers[1]))

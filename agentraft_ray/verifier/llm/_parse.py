@@ -343,7 +343,11 @@ def _confidence(value: object) -> float | None:
     # A bool is an int in Python. The JSON parser has already rejected NaN and infinities.
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
-    return float(value) if 0 <= value <= 1 else value / 100 if 10 < value <= 100 else None
+    if 0 <= value <= 1:
+        return float(value)
+    if 10 < value <= 100:
+        return value / 100
+    return None
 
 
 def _text(value: object) -> str | None:
