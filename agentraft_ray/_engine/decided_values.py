@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from agentraft_ray._engine.scheduler import typed_command
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import CommandReceived, VerdictReturned, Verify
+from agentraft_ray._protocol.messages import ExternalCommand, VerdictReturned, Verify
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -21,7 +21,7 @@ _PASSED = replace(VerificationResult.ok(), approval=APPROVAL_NOT_NEEDED)
 
 
 async def may_continue(
-    logs: RunLogs, compiled: CompiledPipeline, run_id: str, held: Iterable[CommandReceived] = ()
+    logs: RunLogs, compiled: CompiledPipeline, run_id: str, held: Iterable[ExternalCommand] = ()
 ) -> bool:
     """Return False if a run's decisions lead to work that `compiled.only_commits` forbids.
 

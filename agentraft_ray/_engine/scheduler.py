@@ -19,6 +19,7 @@ import msgspec
 
 from agentraft_ray._engine.judging import waits_long
 from agentraft_ray._protocol.budget import limits_spending
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -29,10 +30,10 @@ from agentraft_ray._protocol.messages import (
     CallAcknowledged,
     CallEvent,
     CancelAttempt,
-    CommandReceived,
     ComputeKeys,
     CountFields,
     EffectStatus,
+    ExternalCommand,
     FindEffect,
     OpenBreaker,
     PermitDenied,
@@ -813,10 +814,10 @@ class Scheduler(Generic[R]):
 
 
 def typed_command(
-    command: CommandReceived, state: RunState, compiled: CompiledPipeline
-) -> CommandReceived:
+    command: ExternalCommand, state: RunState, compiled: CompiledPipeline
+) -> ExternalCommand:
     """Return a command whose value, if it has one, is converted to the type of its step."""
-    if command.kind == "edit" and (wait := find_wait(state, command.wait)):
+    if isinstance(command, Edit) and (wait := find_wait(state, command.wait)):
         declared = compiled.output_types[wait.step % len(compiled.output_types)]
         return typed_edit(command, declared, compiled.limits.max_payload_bytes)
     return command

@@ -118,7 +118,9 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                 )
             ]
         case CommandTaken():
-            detail = f"{record.kind} {record.id}" + ("" if record.applied else " (no effect)")
+            detail = f"{record.command.kind} {record.command.id}" + (
+                "" if record.applied else " (no effect)"
+            )
             return [
                 Announce("command_taken", record.step, 0, position, 0, detail=detail, at=record.at)
             ]

@@ -9,11 +9,22 @@ from msgspec.structs import replace
 from agentraft_ray._protocol import dispatch, new_checks, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import BlameTarget
-from agentraft_ray._protocol.messages import (
-    CommandReceived,
+from agentraft_ray._protocol.command_types import (
+    Amended,
+    Answer,
+    Approve,
+    Cancel,
+    Deny,
+    Edit,
+    LoggedCommand,
+    OutputCommand,
+    Pick,
+    ReviewCommand,
+    SentBack,
+    Wake,
 )
+from agentraft_ray._protocol.messages import Amend, ExternalCommand, SendBack
 from agentraft_ray._protocol.records import (
-    DEFAULT_ANSWER,
     HUMAN,
     CommandTaken,
     DecisionDeferred,
@@ -31,7 +42,7 @@ __all__ = ["end_wait", "take_command", "unapplied_decisions"]
 _PHASES = {"running": Phase.GATE, "failure": Phase.GATE, "output": Phase.APPROVAL}
 
 
-def take_command(run: Run, command: CommandReceived) -> None:
+def take_command(run: Run, command: ExternalCommand) -> None:
     """Apply a decision, or a wake or cancel command.
 
     A command that does not apply is recorded as having no effect, so that it is removed from the
@@ -40,31 +51,40 @@ def take_command(run: Run, command: CommandReceived) -> None:
     run.taken(command.id)
     if command.id in run.state.commands:
         _take(run, command, False)
-    elif command.kind == "cancel":
-        _take(run, command, True)
-        message = f"cancelled by {command.by or 'command'}"
-        run.finish(
-            "cancelled",
-            ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}),
-        )
-    elif command.kind == "wake":
-        _take_wake(run, command)
-    elif command.kind == "amend":
-        _take(run, command, True)
-        _record(run, command.decisions)
-    elif command.kind == "back":
-        _take_send_back(run, command)
-    elif (wait := find_wait(run.state, command.wait)) and not objection(run.state, wait, command):
-        _decide(run, wait, command)
-    else:
-        _take(run, command, False, wait)
+        return
+    match command:
+        case Cancel():
+            _take(run, command, True)
+            message = f"cancelled by {command.by or 'command'}"
+            error = ErrorInfo(
+                "RunCancelled", message, {"by_parent": True} if command.by_parent else {}
+            )
+            run.finish("cancelled", error)
+        case Wake():
+            _take_wake(run, command)
+        case Amend():
+            _take(run, command, True)
+            _record(run, command.decisions)
+        case SendBack():
+            _take_send_back(run, command)
+        case SentBack():
+            wait = find_wait(run.state, command.wait)
+            _take(run, command, wait is not None, wait)
+        case Approve() | Deny() | Pick() | Edit() | Answer():
+            wait = find_wait(run.state, command.wait)
+            if wait is not None and not objection(run.state, wait, command):
+                _decide(run, wait, command)
+            else:
+                _take(run, command, False, wait)
+        case _:  # A mark or an endorsement, which only the senders of commands read.
+            _take(run, command, False)
 
 
-def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
+def _decide(run: Run, wait: OpenWait, command: Approve | Deny | Pick | Edit | Answer) -> None:
     attempt = run.attempts.get(wait.step)
     if attempt is not None and wait.about == "output":
         verification.stop_retrying_verifier(run, attempt)
-    if command.kind == "answer" and not command.is_deferred:
+    if isinstance(command, Answer) and not command.is_deferred:
         _take(run, command, True, wait)
         if attempt is not None:
             dispatch.answered(run, attempt)
@@ -72,42 +92,37 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
         _take(run, command, False, wait)
         # A batch that runs a row again cancels its waiting run without resuming it.
         _record(run, unapplied_decisions(run.state, command, run.state.decisions.all(), run.now))
-    elif command.kind == "pick":
-        candidate = run.state.poll(wait.step).find(command.value)
+    elif isinstance(command, Pick):
+        candidate = run.state.poll(wait.step).find(command.candidate)
         assert candidate is not None
         _take(run, command, True, wait._replace(subject=candidate.output.digest))
         verification.verify_replacement(run, attempt, candidate.output, candidate.first.sample)
-    elif command.kind == "edit":
+    elif isinstance(command, Edit):
         _take_edit(run, attempt, wait, command)
     else:
         _take(run, command, True, wait)
         if wait.about == "output":
             _decide_approval(run, attempt, command)
-        elif (wait.about, command.kind) == ("running", "deny"):
+        elif wait.about == "running" and isinstance(command, Deny):
             why = f"step {run.plan.name(wait.step)!r} was not allowed to run{_because(command)}"
             run.fail(wait.step, "ApprovalDenied", why)
         else:  # The next attempt starts the step, or fails it again.
             run.close(attempt, "released")
 
 
-def _take_send_back(run: Run, command: CommandReceived) -> None:
+def _take_send_back(run: Run, command: SendBack) -> None:
     """Reject an earlier step's output, and let the waiting step blame that step."""
     state = run.state
-    request = command.send_back
-    taken = _taken(state, command, None, run.now)
-    if request is None:
-        wait = find_wait(state, command.wait)
-        run.persist(replace(taken, step=wait.step, applied=True) if wait else taken)
-    elif command.is_deferred or not send_back.applies(state, command):
-        run.persist(taken)
+    if command.is_deferred or not send_back.applies(state, command):
+        _take(run, command, False)
         _record(run, unapplied_decisions(state, command, state.decisions.all(), run.now))
-    else:
-        step = request.accuser
-        blamed = request.rejection.step
-        if step in run.attempts:  # The next attempt begins with `blame.resolve`.
-            run.abandon(run.attempts[step])
-        run.persist(replace(taken, step=step, lineage=request.lineage, blame=blamed, applied=True))
-        _record(run, [request.rejection])
+        return
+    step = command.accuser
+    if step in run.attempts:  # The next attempt begins with `blame.resolve`.
+        run.abandon(run.attempts[step])
+    blamed = command.rejection.step
+    run.persist(CommandTaken(_logged(command, b""), True, run.now, step, command.lineage, blamed))
+    _record(run, [command.rejection])
 
 
 def _record(run: Run, decisions: Iterable[HumanDecision]) -> None:
@@ -121,40 +136,42 @@ def _record(run: Run, decisions: Iterable[HumanDecision]) -> None:
 
 
 def unapplied_decisions(
-    state: RunState, command: CommandReceived, known: list[HumanDecision], now: float
+    state: RunState, command: ExternalCommand, known: list[HumanDecision], now: float
 ) -> list[HumanDecision]:
     """Return the lasting decisions in a command that a stopped run cannot apply.
 
     Only the first valid command about a wait counts.
     """
-    if command.send_back is not None:
-        is_first = all(decision.id != command.wait for decision in known)
-        is_valid = is_first and send_back.applies(state, command)
-        return [command.send_back.rejection] if is_valid else []
-    if (wait := find_wait(state, command.wait)) is None or objection(state, wait, command):
+    if isinstance(command, Amend):
         return list(command.decisions)
-    if command.problem or any(decision.id == wait.id for decision in known):
+    if not isinstance(command, ReviewCommand) or any(it.id == command.wait for it in known):
+        return []
+    if isinstance(command, SendBack):
+        return [command.rejection] if send_back.applies(state, command) else []
+    if (wait := find_wait(state, command.wait)) is None or objection(state, wait, command):
         return []
     step = wait.step
-    kind = command.kind
-    if kind in ("deny", "answer"):
-        taken = _taken(state, command, wait, now)
-        if answer := state.answer_in(taken):
-            return [answer]
-        return state.rejections_in(taken) + state.effect_decisions_in(taken)
-    if not wait.takes_value:
-        return []
-    if kind == "edit":
-        output = state.payload_of(command.data)
-    else:
-        picked = state.poll(step).find(command.value) if kind == "pick" else None
-        output = (picked or state.proposed[step]).output
-    approves = kind != "pick" and wait.about == "output"
+    match command:
+        case Answer():
+            return state.decisions_in(replace(command, question=wait.subject), step, now)
+        case Deny():
+            return state.rejections_in(replace(command, output=wait.subject), step, now)
+        case Edit(problem=""):
+            output = state.payload_of(command.data)
+        case Pick():
+            picked = state.poll(step).find(command.candidate)
+            assert picked is not None
+            output = picked.output
+        case Approve() if wait.takes_value:
+            output = state.proposed[step].output
+        case _:
+            return []
+    approves = not isinstance(command, Pick) and wait.about == "output"
     approves &= state.plan.step(step).needs_approval is True
     return [replace(state.decision_of(command, step, output, now), is_approved=approves)]
 
 
-def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandReceived) -> None:
+def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: Edit) -> None:
     """Verify an edited output. After an invalid edit, the previous output waits again."""
     output = run.state.payload_of(command.data)
     # Otherwise, a reviewer could repeat the verification until the output passes.
@@ -169,7 +186,7 @@ def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandRecei
         verification.verify_replacement(run, attempt, output, attempt.sample)
 
 
-def _take_wake(run: Run, command: CommandReceived) -> None:
+def _take_wake(run: Run, command: Wake) -> None:
     """Handle a wake command by resuming each step that may wait for a child run or verifier."""
     attempts = [
         candidate
@@ -197,8 +214,8 @@ def end_wait(run: Run, attempt: Attempt) -> None:
         if wait.step == attempt.step and 0 < wait.question.until <= run.now
     ]
     for wait in late:
-        default = CommandReceived(
-            DEFAULT_ANSWER + wait.id, "answer", wait.id, wait.question.default
+        default = Answer(
+            f"late-{wait.id}", wait=wait.id, text=wait.question.default, is_default=True
         )
         _take(run, default, True, wait)
     if late:
@@ -207,43 +224,37 @@ def end_wait(run: Run, attempt: Attempt) -> None:
         dispatch.resume_step(run, attempt)
 
 
-def _take(run: Run, command: CommandReceived, applied: bool, wait: OpenWait | None = None) -> None:
-    run.persist(replace(_taken(run.state, command, wait, run.now), applied=applied))
+def _take(run: Run, command: ExternalCommand, applied: bool, wait: OpenWait | None = None) -> None:
+    if wait is None:
+        run.persist(CommandTaken(_logged(command, b""), applied, run.now))
+        return
+    lineage = run.state.history(wait.step).lineage
+    run.persist(CommandTaken(_logged(command, wait.subject), applied, run.now, wait.step, lineage))
 
 
-def _taken(
-    state: RunState, command: CommandReceived, wait: OpenWait | None, now: float
-) -> CommandTaken:
-    note = command.note
-    draft = command.value if command.problem else ""
-    if command.kind == "answer":
-        note = command.value
-        draft = command.note
-    return CommandTaken(
-        id=command.id,
-        kind=command.kind,
-        step=-1 if wait is None else wait.step,
-        lineage=0 if wait is None else state.history(wait.step).lineage,
-        output=b"" if wait is None else wait.subject,
-        by=command.by,
-        note=note,
-        applied=False,
-        at=now,
-        wait=command.wait,
-        is_bulk=command.is_bulk,
-        needs_approval=command.needs_approval,
-        problem=command.problem,
-        draft=draft,
-        effects=command.effects,
-    )
+def _logged(command: ExternalCommand, subject: bytes) -> LoggedCommand:
+    """Return a command with the `OpenWait.subject`, and without the values of later records."""
+    match command:
+        case Answer():
+            return replace(command, question=subject)
+        case Edit():
+            text = command.text if command.problem else ""
+            return replace(command, output=subject, text=text, shown=b"", data=b"")
+        case OutputCommand():
+            return replace(command, output=subject)
+        case SendBack():
+            return command.notice()
+        case Amend():
+            return Amended(command.id, command.by, wait=command.wait, note=command.note)
+    return command
 
 
-def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
+def _decide_approval(run: Run, attempt: Attempt, command: ReviewCommand) -> None:
     """Apply a decision on an output that is waiting for approval."""
     certificate = attempt.certificate
     spec = attempt.spec
     assert certificate is not None
-    if command.kind == "approve":
+    if isinstance(command, Approve):
         verification.commit(run, attempt, certificate)
         return
     # An undecided output has used all retries, so the reviewer's note gets one more.
@@ -263,5 +274,5 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
         verification.reject(run, attempt, verdict, is_free=is_free)
 
 
-def _because(command: CommandReceived) -> str:
+def _because(command: ReviewCommand) -> str:
     return f": {command.note}" if command.note else ""

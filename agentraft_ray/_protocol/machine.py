@@ -18,12 +18,13 @@ from functools import partial
 
 from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, transitions
 from agentraft_ray._protocol.attempt import EXTERNAL_WAIT_PHASES, PERMIT_PHASES, Phase
+from agentraft_ray._protocol.command_types import BaseCommand, Cancel
 from agentraft_ray._protocol.messages import (
     AnyCommand,
     AnyEvent,
     Call,
-    CommandReceived,
     EffectStatus,
+    ExternalCommand,
     FindEffect,
     Ready,
     ReleasePermit,
@@ -138,7 +139,7 @@ class RunMachine(Run):
                     and self.state.parked is None
                 ):
                     return  # the attempt is still in flight, and nothing else has changed
-        elif type(event) is CommandReceived:
+        elif isinstance(event, BaseCommand):
             self._take_command(event)
         else:
             self._tick()
@@ -355,14 +356,14 @@ class RunMachine(Run):
                 transitions.time_out(self, attempt)
                 self._open_attempts()
 
-    def _take_command(self, command: CommandReceived) -> None:
+    def _take_command(self, command: ExternalCommand) -> None:
         """Apply an external command, and keep the run waiting if it needs an operator.
 
         A run whose log lost records ("rewound") or that changed owners too often without progress
         ("poisoned") waits for an operator even after its question is answered.
         """
         if self.deferred or (
-            command.kind == "cancel"
+            isinstance(command, Cancel)
             and self.running_effects
             and command.id not in self.state.commands
         ):

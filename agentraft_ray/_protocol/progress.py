@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.records import (
     CheckRequested,
-    CommandTaken,
     HumanDecision,
     OutputProposed,
     Payload,
@@ -68,7 +68,7 @@ class StepProgress(msgspec.Struct, gc=False):
     proposal: OutputProposed | None = None
     approved: bytes = b""
     original: Payload | None = None
-    invalid_edit: CommandTaken | None = None
+    invalid_edit: Edit | None = None
     unfilled: int = 0
 
     def restarted(self) -> StepProgress:

@@ -6,7 +6,7 @@ item waits in a child run, the accuser is the step that runs the child.
 
 from __future__ import annotations
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.messages import SendBack
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import find_wait
 
@@ -18,15 +18,14 @@ def may_accuse(state: RunState, step: int) -> bool:
     return step in state.ready and not state.of(step).blame and not state.is_stopped(step)
 
 
-def applies(state: RunState, command: CommandReceived) -> bool:
+def applies(state: RunState, request: SendBack) -> bool:
     """Return True if the run is still at the point from which a command sends it back."""
-    request = command.send_back
-    if request is None or not may_accuse(state, request.accuser):
+    if not may_accuse(state, request.accuser):
         return False
     # A rollback of any earlier step changes the accuser's lineage.
     if state.history(request.accuser).lineage != request.lineage:
         return False
-    return request.is_from_child or find_wait(state, command.wait) is not None
+    return request.is_from_child or find_wait(state, request.wait) is not None
 
 
 def must_wait(state: RunState, accuser: int) -> bool:

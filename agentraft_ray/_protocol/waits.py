@@ -8,14 +8,15 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from agentraft_ray._protocol.command_types import Answer, Approve, Pick, ReviewCommand
 from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.effect_answers import selection_problem
-from agentraft_ray._protocol.messages import CommandReceived, WaitEntry
+from agentraft_ray._protocol.messages import WaitEntry
 from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
-CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release", "amend", "back"]
+CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release"]
 DecisionKind = Literal["accept", "reject", "answer", "release"]
 DECISION_OF: dict[str, DecisionKind] = {
     "approve": "accept",
@@ -23,10 +24,12 @@ DECISION_OF: dict[str, DecisionKind] = {
     "edit": "accept",
     "deny": "reject",
     "back": "reject",
+    "sent_back": "reject",
     "answer": "answer",
     "release": "release",
 }
 """The decision behind each kind of command. The log records where an accepted value came from."""
+NO_EFFECTS = "only the answers 'same' and 'undone' take effects."
 WaitSubject = Literal["output", "running", "question", "entity", "failure", "result"]
 
 
@@ -170,47 +173,51 @@ def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
     return [decision for decision in decisions if decision.at > proposal.at]
 
 
-def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
+def objection(state: RunState, wait: OpenWait, command: ReviewCommand) -> str:
     """Return the reason why a decision cannot apply to an open wait, or ""."""
-    kind = command.kind
-    value = command.value
-    options = wait.question.options
+    if isinstance(command, Approve) and (reason := _approval_objection(state, wait, command)):
+        return reason
+    if command.kind not in wait.decisions:
+        return f"the decision must be one of {', '.join(wait.decisions)}, got {command.kind!r}."
+    if isinstance(command, Pick) and state.poll(wait.step).find(command.candidate) is None:
+        known = ", ".join(candidate.id for candidate in state.poll(wait.step).candidates())
+        return f"the candidate must be one of {known}, got {command.candidate!r:.100}."
+    return _answer_objection(wait.question, command) if isinstance(command, Answer) else ""
+
+
+def _approval_objection(state: RunState, wait: OpenWait, command: Approve) -> str:
     step = state.plan.name(wait.step)
-    if kind == "approve" and wait.cause == "disagreement":
+    if wait.cause == "disagreement":
         return (
             f"the voters of step {step!r} did not agree, so there is no output to accept. "
             f"Pass a value, fields or a candidate: agentraft review {state.run_id}"
         )
-    if kind == "approve" and wait.about in ("failure", "result"):
+    if wait.about in ("failure", "result"):
         return f"step {step!r} has no output that waits. Pass a value or fields."
-    if kind not in wait.decisions:
-        return f"the decision must be one of {', '.join(wait.decisions)}, got {kind!r:.100}."
-    if kind == "approve" and wait.cause != "approval" and not command.overrule:
+    if command.kind not in wait.decisions:
+        return ""
+    if wait.cause != "approval" and not command.has_reason:
         return (
             f"the output of step {step!r} has not passed verification. Correct or reject it, "
             "or give the reason for accepting it as a note."
         )
-    if kind == "approve" and command.is_bulk and (reason := _bulk_skip_reason(state, wait)):
+    if command.is_bulk and (reason := _bulk_skip_reason(state, wait)):
         return f"{reason} Review it singly."
-    if kind == "pick" and state.poll(wait.step).find(value) is None:
-        known = ", ".join(candidate.id for candidate in state.poll(wait.step).candidates())
-        return f"the candidate must be one of {known}, got {value!r:.100}."
-    if kind == "answer" and options and value not in options:
+    return ""
+
+
+def _answer_objection(question: Question, answer: Answer) -> str:
+    """Return the reason why an answer does not fit the options or effects of a question, or ""."""
+    if question.options and answer.text not in question.options:
         return (
-            f"the answer to {wait.question.text!r:.200} must be one of "
-            f"{', '.join(map(repr, options))}, got {value!r:.100}"
+            f"the answer to {question.text!r:.200} must be one of "
+            f"{', '.join(map(repr, question.options))}, got {answer.text!r:.100}"
         )
-    return _effects_objection(wait.question, command)
-
-
-def _effects_objection(question: Question, command: CommandReceived) -> str:
-    """Return the reason why an answer does not fit the effects of its question, or ""."""
-    if question.effects and command.kind == "answer":
-        if command.is_bulk:
-            return "the question is about an earlier effect. Review it singly."
-        if command.value in ("same", "undone"):
-            return selection_problem(question.effects, command.effects, command.value)
-    return "only the answers 'same' and 'undone' take effects." if command.effects else ""
+    if question.effects and answer.is_bulk:
+        return "the question is about an earlier effect. Review it singly."
+    if question.effects and answer.text in ("same", "undone"):
+        return selection_problem(question.effects, answer.effects, answer.text)
+    return NO_EFFECTS if answer.effects else ""
 
 
 def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:

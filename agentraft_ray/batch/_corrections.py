@@ -9,7 +9,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Edit
+from agentraft_ray._protocol.messages import Amend
 from agentraft_ray._protocol.records import HumanDecision
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, correctable
@@ -124,12 +125,12 @@ async def _checked(
     data = await payload_data(client.logs, state.run_id, entered.output, result.position)
     value = edit_json(decode_output(data))
     old = await read_output(client, state)
-    edit = CommandReceived(entered.id, "edit", value=value, by=entered.by, data=old)
+    edit = Edit(entered.id, entered.by, text=value, shown=old)
     return replace(correction(state, result, edit, compiled), about="label")
 
 
 async def _amend(client: Client, run: RunDecisions, made: list[HumanDecision]) -> None:
-    command = CommandReceived(uuid.uuid4().hex, "amend", by=made[0].by, decisions=tuple(made))
+    command = Amend(uuid.uuid4().hex, made[0].by, decisions=tuple(made))
     await deliver(client.logs, FoldCache(client.logs, 0), run, command)
 
 

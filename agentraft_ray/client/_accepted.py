@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Approve, Edit, Pick
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
@@ -73,7 +73,7 @@ class Offer:
         merged = await data(count.output if count else None)
         if not output and (invalid := state.of(wait.step).invalid_edit):
             with contextlib.suppress(ValueError):
-                merged = _draft_of_invalid(json.loads(invalid.draft), shape)
+                merged = _draft_of_invalid(json.loads(invalid.text), shape)
         return cls(
             output,
             {one.id: await data(one.output) for one in candidates},
@@ -129,7 +129,9 @@ class Offer:
             data, {candidate: data}, b"", self.needs_value or data != self.output, self.shape
         )
 
-    def accepting(self, value: Any, command: CommandReceived) -> CommandReceived:
+    def accepting(
+        self, value: Any, command: Approve, *, needs_approval: bool
+    ) -> Approve | Pick | Edit:
         """Return an approval if `value` is the waiting output, and otherwise a pick or an edit."""
         text = edit_json(value)
         wanted = _sorted(text)
@@ -141,7 +143,7 @@ class Offer:
             return command
         picked = [name for name, data in self.candidates.items() if is_same(data)]
         if len(picked) == 1:
-            return replace(command, kind="pick", value=picked[0])
+            return Pick(**asdict(command), candidate=picked[0])
         if picked or (self.output and not has_classes_of(value, decode_raw(self.output))):
             raise InvalidConfig(
                 "An edit cannot select the class of a value. Pass its fields as a dict, accept a "
@@ -152,7 +154,7 @@ class Offer:
             raise InvalidConfig(
                 f"the value must be at most {limit:,} characters, got {len(text):,}."
             )
-        return replace(command, kind="edit", value=text, data=self.output)
+        return Edit(**asdict(command), text=text, shown=self.output, needs_approval=needs_approval)
 
 
 def _draft_of_invalid(value: Any, shape: Shape) -> bytes:

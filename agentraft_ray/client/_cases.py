@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
+from agentraft_ray._protocol.command_types import Approve, Deny, Edit, OutputCommand
 from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
@@ -115,7 +116,7 @@ class _Reader:
         self._labels: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}
         self._positions: dict[int, tuple[int, bytes]] = {}
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
-        self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
+        self._decisions: dict[int, OutputCommand] = {}  # The latest one of each open attempt.
         self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
         # The candidates of each vote without a winner, with the outputs that agree with them.
         self._disputed: dict[int, dict[tuple[int, bytes], set[bytes]]] = {}
@@ -123,7 +124,7 @@ class _Reader:
 
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
-        if isinstance(record, CommandTaken) and record.applied and record.kind == "edit":
+        if isinstance(record, CommandTaken) and record.applied and isinstance(record.command, Edit):
             if record.step in state.proposed and state.of(record.step).original is None:
                 shown = state.proposed[record.step].output
                 self._corrected[record.step] = self._key(record.step, shown.digest)
@@ -162,8 +163,8 @@ class _Reader:
                 await self._reject(state, record.certificate)
             case RolledBack():
                 self._roll_back(record)
-            case CommandTaken(applied=True) if record.output:
-                self._command(record)
+            case CommandTaken(applied=True, command=OutputCommand() as command) if command.output:
+                self._command(record.step, command)
             case DecisionDeferred(decision=HumanDecision(about="label") as made):
                 self._audited(self._key(record.step, made.output.digest), made)
 
@@ -209,16 +210,15 @@ class _Reader:
             origin = "log:denied" if self._origin(key) == "log:denied" else "log:rejected"
             self._labels[key] = (ErrorType(verdict.error_type), origin)
 
-    def _command(self, record: CommandTaken) -> None:
-        key = self._key(record.step, record.output)
-        if record.kind != "answer":
-            self._decisions[record.step] = record
-        if record.is_bulk:
+    def _command(self, step: int, command: OutputCommand) -> None:
+        key = self._key(step, command.output)
+        self._decisions[step] = command
+        if command.is_bulk:
             return
-        if record.kind == "approve":
+        if isinstance(command, Approve):
             self._labels[key] = (ErrorType.NONE, "log:approved")
-        elif record.kind == "deny":
-            self._deny_candidates(record.step)
+        elif isinstance(command, Deny):
+            self._deny_candidates(step)
             self._labels[key] = _DENIED
 
     async def _commit(self, state: RunState, record: StepCommitted) -> None:

@@ -6,7 +6,7 @@ import time
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.records import CallRecorded, HumanDecision
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait
@@ -53,9 +53,7 @@ async def _refusals(logs: RunLogs, state: RunState, step: int) -> list[HumanDeci
     return found
 
 
-def checked_edit(
-    state: RunState, step: int, edit: CommandReceived, compiled: CompiledPipeline
-) -> bytes:
+def checked_edit(state: RunState, step: int, edit: Edit, compiled: CompiledPipeline) -> bytes:
     """Return the encoded value of an edit in the type of its step, or raise InvalidConfig."""
     name = state.plan.name(step)
     plan = compiled.plan
@@ -71,7 +69,7 @@ def checked_edit(
 
 
 def correction(
-    state: RunState, result: OpenWait, edit: CommandReceived, compiled: CompiledPipeline | None
+    state: RunState, result: OpenWait, edit: Edit, compiled: CompiledPipeline | None
 ) -> HumanDecision:
     """Return the decision that replaces a result with an edit, or raise InvalidConfig."""
     if compiled is None:

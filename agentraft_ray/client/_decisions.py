@@ -14,16 +14,29 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from agentraft_ray._engine.entities.table import release_unknown
 from agentraft_ray._protocol import send_back
+from agentraft_ray._protocol.command_types import (
+    Answer,
+    Approve,
+    BaseCommand,
+    Cancel,
+    Deny,
+    Edit,
+    Endorse,
+    Pick,
+    Release,
+    ReviewCommand,
+    Wake,
+)
 from agentraft_ray._protocol.decisions import describe, describe_objection
-from agentraft_ray._protocol.messages import CommandReceived, SendBack
-from agentraft_ray._protocol.records import CommandTaken
+from agentraft_ray._protocol.messages import Amend, ExternalCommand, SendBack
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import (
     DECISION_OF,
+    NO_EFFECTS,
     DecisionKind,
     OpenWait,
     correctable,
@@ -48,15 +61,12 @@ from agentraft_ray.checkpoint._log.wait_index import batch_of, index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
-from agentraft_ray.client._held import Held, HeldDecisions
+from agentraft_ray.client._held import DecisionCommand, Held, HeldDecisions
 from agentraft_ray.client._send_back import sending_back
-from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
+from agentraft_ray.client._subscriptions import FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
 
 _log = logging.getLogger("agentraft_ray")
-
-_COMMANDS = {"accept": "approve", "reject": "deny"}
-_TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +112,7 @@ class RunDecisions:
     """A run's log, together with the commands that its owner has not taken yet."""
 
     def __init__(
-        self, logs: RunLogs, fold: RunFold, pending: Sequence[CommandReceived], *, replaced: bool
+        self, logs: RunLogs, fold: RunFold, pending: Sequence[ExternalCommand], *, replaced: bool
     ) -> None:
         self.state = fold.state
         self._logs = logs
@@ -110,6 +120,7 @@ class RunDecisions:
         self._is_replaced = replaced
         # A retry discards the commands of a finished run.
         self._pending = pending if fold.state.finished is None else ()
+        self._reviews = [item for item in self._pending if isinstance(item, ReviewCommand)]
 
     @classmethod
     async def read(cls, logs: RunLogs, run_id: str, folds: FoldCache | None = None) -> RunDecisions:
@@ -121,7 +132,8 @@ class RunDecisions:
         commands = await logs.store.inbox(check_run_id(run_id))
         fold = await (folds or FoldCache(logs, 0)).current(run_id)
         pending = [command_event(run_id, item, logs.cipher) for item in commands]
-        if labels := [made for item in pending for made in item.decisions]:
+        amendments = (item for item in pending if isinstance(item, Amend))
+        if labels := [made for item in amendments for made in item.decisions]:
             fold = await FoldCache(logs, 0).current(run_id)  # This state is not shared.
             for made in labels if fold.state.finished is None else ():
                 fold.state.decisions.add(made)
@@ -131,7 +143,7 @@ class RunDecisions:
 
     def has(self, command_id: str) -> bool:
         """Return True if the run has received a command. Raise WaitEnded if it came too late."""
-        named = self._fold.unapplied | {item.id: item.wait for item in self._pending}
+        named = self._fold.unapplied | {item.id: item.wait for item in self._reviews}
         wait_id = named.get(command_id)
         if wait_id and [item.id for item in self.about(wait_id)[:1]] != [command_id]:
             raise self.ended(wait_id)
@@ -139,11 +151,17 @@ class RunDecisions:
             item.id == command_id for item in self._pending
         )
 
-    def about(self, wait_id: str) -> list[CommandTaken | CommandReceived]:
+    def about(self, wait_id: str) -> list[ReviewCommand]:
         """Return the applied and pending commands that name an id, in order."""
-        pending = [item for item in self._pending if item.id not in self.state.commands]
+        pending = [item for item in self._reviews if item.id not in self.state.commands]
         taken = self._fold.decisions.get(wait_id, ())
         return [*taken, *(item for item in pending if item.wait == wait_id)]
+
+    def supporters(self, motion: str) -> set[str]:
+        """Return the reviewers who have endorsed a decision, with their names in one case."""
+        pending = (item for item in self._pending if isinstance(item, Endorse))
+        endorsements = (*self._fold.endorsements, *pending)
+        return {item.by.casefold() for item in endorsements if item.motion == motion}
 
     def undecided(self) -> list[OpenWait]:
         """Return the open waits that no pending command ends."""
@@ -154,34 +172,34 @@ class RunDecisions:
             for wait in open_waits(self.state)
             if not self.about(wait.id)
             and not self.is_sent_back(wait.step)
-            and not (wait.about == "entity" and self._is_pending("wake"))
+            and not (wait.about == "entity" and self._is_pending(Wake))
         ]
 
     def is_sent_back(self, step: int) -> bool:
         """Return True if a pending command sends the run back to an ancestor of a step."""
         return any(
-            item.send_back is not None
+            isinstance(item, SendBack)
             and item.id not in self.state.commands
             and send_back.applies(self.state, item)
-            and self.state.plan.depends_on(step, item.send_back.rejection.step)
+            and self.state.plan.depends_on(step, item.rejection.step)
             for item in self._pending
         )
 
     @property
     def is_idle(self) -> bool:
         """True if the run is waiting and has no pending commands except labels."""
-        return self.state.parked is not None and all(it.kind == "amend" for it in self._pending)
+        return self.state.parked is not None and all(isinstance(it, Amend) for it in self._pending)
 
-    def _is_pending(self, kind: str) -> bool:
+    def _is_pending(self, kind: type[BaseCommand]) -> bool:
         return any(
-            item.kind == kind and item.id not in self.state.commands for item in self._pending
+            isinstance(item, kind) and item.id not in self.state.commands for item in self._pending
         )
 
     def _obsolete_reason(self) -> str:
         """Return the reason why no decision can take effect although the log has waits, or ""."""
         if self._is_replaced:
             return "its row has a newer run"
-        return "the run is being cancelled" if self._is_pending("cancel") else ""
+        return "the run is being cancelled" if self._is_pending(Cancel) else ""
 
     def wait(self, wait_id: str) -> OpenWait:
         """Return a wait that can be decided, or raise WaitEnded."""
@@ -206,16 +224,16 @@ class RunDecisions:
             problem = "it has no result. Review or retry it."
         raise AgentRaftError(f"run {run_id} cannot be corrected: {problem}", run_id=run_id)
 
-    async def overruled_by(self, command: CommandReceived) -> str:
+    async def overruled_by(self, command: ReviewCommand) -> str:
         """Describe the check or refusal that a command overrides, or return ""."""
         wait = self.wait(command.wait)
-        if (command.kind, wait.about) == ("edit", "failure"):
+        if isinstance(command, Edit) and wait.about == "failure":
             refusals = await refusals_of_failed_step(self._logs, self.state, wait.step)
             return "; ".join(map(describe, refusals[-1:]))
-        is_unverified = (command.kind, wait.cause) == ("approve", "rejected") and wait.subject
+        is_unverified = isinstance(command, Approve) and wait.cause == "rejected" and wait.subject
         return "no verifier has passed the value" if is_unverified else ""
 
-    def ended(self, wait_id: str, *held: CommandReceived) -> WaitEnded:
+    def ended(self, wait_id: str, *held: ReviewCommand) -> WaitEnded:
         """Return the error for a decision that comes too late."""
         run_id = self.state.run_id
         earlier = [*self.about(wait_id), *held]
@@ -230,38 +248,35 @@ class RunDecisions:
             run_id=run_id,
         )
 
-    async def command(self, decision: Decision, command_id: str = "") -> CommandReceived:
+    async def command(self, decision: Decision, command_id: str = "") -> DecisionCommand:
         """Return the command for a decision. See `Client.decide` for the errors."""
         wait = self.wait(decision.wait_id)
         run_id = self.state.run_id
         if problem := _misfit(decision, wait):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
-        command = CommandReceived(
-            command_id or uuid.uuid4().hex,
-            _COMMANDS.get(decision.kind, decision.kind),
-            wait.id,
-            plain_text(decision.value) if decision.kind == "answer" else "",
-            plain_text(decision.by, MAX_TEXT_CHARS),
-            plain_text(decision.note, MAX_TEXT_CHARS),
-            overrule=bool(decision.note.strip()),
-            is_bulk=decision.is_bulk,
-            needs_approval=decision.needs_approval,
-            effects=_effect_names(decision),
-        )
-        if decision.blame:
+        command: DecisionCommand = _command_of(decision, command_id or uuid.uuid4().hex)
+        if isinstance(command, Deny) and decision.blame:
             return await sending_back(self._logs, self.state, wait, decision.blame, command)
-        if decision.kind == "accept" and _has_value(decision):
+        if isinstance(command, Approve) and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
             command = _accepting(offer, decision, command)
         refusal = await self.overruled_by(command) if wait.about == "failure" else ""
-        if refusal and not command.overrule:
+        if refusal and not command.has_reason:
             message = f"run {run_id}: {refusal}. Give the reason for overriding that as a note."
             raise AgentRaftError(message, run_id=run_id)
         # The state may have advanced during the read.
         if problem := objection(self.state, self.wait(wait.id), command):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
-        if wait.about == "question" and command.kind in _TOOL_ANSWERS:
-            return replace(command, kind="answer", value=_TOOL_ANSWERS[command.kind])
+        if wait.about == "question" and isinstance(command, Approve | Deny):  # A tool's approval.
+            text = "yes" if isinstance(command, Approve) else "no"
+            return Answer(
+                command.id,
+                command.by,
+                wait=command.wait,
+                note=command.note,
+                is_bulk=command.is_bulk,
+                text=text,
+            )
         return command
 
 
@@ -274,6 +289,27 @@ async def inherited_objections(
         return []
     row = await RunDecisions.read(logs, ancestors[-1].run, folds)
     return list(map(describe_objection, row.state.objections()))
+
+
+def _command_of(decision: Decision, command_id: str) -> Approve | Deny | Answer | Release:
+    """Return the command for the kind of a decision, without an accepted value or a blame."""
+    common = ReviewCommand(
+        command_id,
+        plain_text(decision.by, MAX_TEXT_CHARS),
+        wait=decision.wait_id,
+        note=plain_text(decision.note, MAX_TEXT_CHARS),
+        is_bulk=decision.is_bulk,
+    )
+    match decision.kind:
+        case "accept":
+            return Approve(**asdict(common))
+        case "reject":
+            return Deny(**asdict(common))
+        case "answer":
+            text = plain_text(decision.value)
+            return Answer(**asdict(common), text=text, effects=_effect_names(decision))
+        case "release":
+            return Release(**asdict(common))
 
 
 def _effect_names(decision: Decision) -> tuple[str, ...]:
@@ -297,6 +333,8 @@ def _misfit(decision: Decision, wait: OpenWait) -> str:
         return f"the decision must be one of {', '.join(wait.offered)}, got {kind!r:.100}."
     if value is not ... and (decision.fields or decision.candidate):
         return "a value cannot be combined with fields or a candidate."
+    if kind != "answer" and decision.effects:
+        return NO_EFFECTS
     if kind != "answer":
         is_unused = _has_value(decision) and not (kind == "accept" and wait.takes_value)
         return f"{kind} takes no value here." if is_unused else ""
@@ -307,14 +345,15 @@ def _misfit(decision: Decision, wait: OpenWait) -> str:
     return ""
 
 
-def _accepting(offer: Offer, decision: Decision, command: CommandReceived) -> CommandReceived:
-    if decision.value is not ...:
-        return offer.accepting(decision.value, command)
-    if decision.candidate:
-        offer = offer.narrowed(decision.candidate)
-    elif offer.candidates and offer.needs_value and not offer.merged:
-        raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
-    return offer.accepting(offer.answered(decision.fields or {}), command)
+def _accepting(offer: Offer, decision: Decision, command: Approve) -> Approve | Pick | Edit:
+    value = decision.value
+    if value is ...:
+        if decision.candidate:
+            offer = offer.narrowed(decision.candidate)
+        elif offer.candidates and offer.needs_value and not offer.merged:
+            raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
+        value = offer.answered(decision.fields or {})
+    return offer.accepting(value, command, needs_approval=decision.needs_approval)
 
 
 async def send_decision(
@@ -337,14 +376,14 @@ async def send_decision(
     # Check the decision against its wait, and its value against the type if that is known here.
     command = await run.command(decision, command_id)
     wait = run.wait(decision.wait_id)
-    is_bulk_approval = command.kind == "approve" and command.is_bulk
+    is_bulk_approval = isinstance(command, Approve) and command.is_bulk
     if is_bulk_approval and (found := await inherited_objections(logs, state, folds)):
         message = f"run {state.run_id}: {' '.join(found)} Review it singly."
         raise AgentRaftError(message, run_id=state.run_id)
-    if wait.about == "result":
+    if isinstance(command, Edit) and wait.about == "result":
         made = correction(state, wait, command, compiled)
-        command = replace(command, kind="amend", decisions=(made,))
-    elif command.kind == "edit" and compiled is not None:
+        command = Amend(command.id, command.by, wait=wait.id, note=command.note, decisions=(made,))
+    elif isinstance(command, Edit) and compiled is not None:
         checked_edit(state, wait.step, command, compiled)
 
     # Hold it during its undo period, after which `send_held` continues the sequence.
@@ -358,13 +397,13 @@ async def send_decision(
 
 
 async def deliver(
-    logs: RunLogs, folds: FoldCache, run: RunDecisions, command: CommandReceived, reviewers: int = 1
+    logs: RunLogs, folds: FoldCache, run: RunDecisions, command: DecisionCommand, reviewers: int = 1
 ) -> int:
     """Store a checked command, and return the number of reviewers who must still agree."""
     # A correction or a label ends no wait, so an ended run stays ended.
     state = run.state
     run_id = run.state.run_id
-    if command.kind == "amend":
+    if isinstance(command, Amend):
         if state.finished is not None:
             await amend(logs, state, command)
         elif not run.is_idle or not await push(logs, run_id, stored_command(command)):
@@ -383,14 +422,14 @@ async def deliver(
         await reopen(logs, run_id, by=command.by, anew=is_completion, is_completion=is_completion)
     if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
         return missing
-    if command.kind == "release":
+    if isinstance(command, Release):
         await release_unknown(logs, wait.lease, command.by)
         return 0
 
-    if command.send_back is not None and command.send_back.is_from_child:
-        await _send_to_ancestor(logs, folds, command.send_back, command)
+    if isinstance(command, SendBack) and command.is_from_child:
+        await _send_to_ancestor(logs, folds, command)
         # The item leaves the inbox now, even if no process is running the ancestor.
-        ending = stored_command(replace(command, send_back=None))
+        ending = stored_command(command.notice())
         await push(logs, run_id, ending, wakes_parent=False)
         return 0
 
@@ -407,13 +446,11 @@ async def deliver(
     return 0
 
 
-async def _send_to_ancestor(
-    logs: RunLogs, folds: FoldCache, request: SendBack, command: CommandReceived
-) -> None:
+async def _send_to_ancestor(logs: RunLogs, folds: FoldCache, command: SendBack) -> None:
     """Queue the command that sends back the ancestor of a waiting child, or raise WaitEnded."""
-    run_id = request.rejection.run
+    run_id = command.rejection.run
     run = await RunDecisions.read(logs, run_id, folds)
-    if send_back.applies(run.state, command) and not run.is_sent_back(request.accuser):
+    if send_back.applies(run.state, command) and not run.is_sent_back(command.accuser):
         await push(logs, run_id, stored_command(command))
         run = await RunDecisions.read(logs, run_id, folds)
     if not run.has(command.id):
@@ -444,10 +481,13 @@ async def defer_held(logs: RunLogs, run_id: str) -> None:
     store = HeldDecisions(logs)
     for held in (await store.read()).values():
         is_inside = any(first.run == run_id for first in await logs.ancestors(held.run_id))
-        if is_inside and held.command.kind != "release" and (final := await store.finalize(held)):
+        if not is_inside or isinstance(held.command, Release):
+            continue
+        if final := await store.finalize(held):
             command = stored_command(replace(final.command, is_deferred=True))
-            request = final.command.send_back
-            receiver = request.rejection.run if request else held.run_id
+            receiver = held.run_id
+            if isinstance(final.command, SendBack):
+                receiver = final.command.rejection.run
             if await push(logs, receiver, command, wakes_parent=False):
                 await store.remove(final)
 
@@ -465,13 +505,11 @@ async def _send_final(logs: RunLogs, held: Held) -> None:
         _log.warning("A decision had no effect: %s", error, extra={"run_id": held.run_id})
 
 
-async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: CommandReceived) -> int:
+async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: ReviewCommand) -> int:
     """Record one reviewer's support for a decision, and return the number of its supporters."""
-    motion = digest_of_parts(
-        *map(str.encode, (command.wait, command.kind, command.value, *command.effects))
-    ).hex()
-    note = command.note or command.value
-    endorsement = CommandReceived(f"{command.id}-endorse", ENDORSE, motion, "", command.by, note)
+    motion = digest_of_parts(*map(str.encode, (command.wait, command.kind, *command.choice))).hex()
+    note = command.note or " ".join(command.choice)
+    endorsement = Endorse(f"{command.id}-endorse", command.by, motion=motion, note=note)
     await push(logs, run_id, stored_command(endorsement))
     run = await RunDecisions.read(logs, run_id, folds)
-    return len({item.by.casefold() for item in run.about(motion)})
+    return len(run.supporters(motion))

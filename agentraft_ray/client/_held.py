@@ -8,19 +8,23 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Answer, Approve, Deny, Edit, Pick, Release
+from agentraft_ray._protocol.messages import Amend, SendBack
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._log.wait_index import list_names
 
 TABLE_PREFIX = "review-held-"
 
+DecisionCommand = Approve | Deny | Pick | Edit | Answer | Release | SendBack | Amend
+"""The commands that a reviewer's decision can become."""
+
 
 class Held(msgspec.Struct, frozen=True):
     """A decision that takes effect at `due_at`. Once it `is_final`, it cannot be undone."""
 
     run_id: str
-    command: CommandReceived
+    command: DecisionCommand
     due_at: float
     is_final: bool = False
 

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 
+from agentraft_ray._protocol.command_types import Approve
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -205,7 +206,11 @@ class _Findings:
         # A commit without a passing verdict was approved by a human.
         if isinstance(record, StepCommitted) and record.certificate.passed:
             self.verdicts[record.certificate.verifier] += 1
-        elif isinstance(record, CommandTaken) and record.applied and record.kind == "approve":
+        elif (
+            isinstance(record, CommandTaken)
+            and record.applied
+            and isinstance(record.command, Approve)
+        ):
             self.counts["approvals"] += 1
         elif (
             isinstance(record, CallRecorded)

@@ -8,10 +8,9 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from agentraft_ray._protocol.blame_targets import target_of
-from agentraft_ray._protocol.messages import CommandReceived, SendBack
+from agentraft_ray._protocol.command_types import Deny
+from agentraft_ray._protocol.messages import SendBack
 from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray._protocol.send_back import may_accuse
 from agentraft_ray._protocol.state import RunState
@@ -43,8 +42,8 @@ async def earlier_steps(logs: RunLogs, state: RunState, wait: OpenWait) -> dict[
 
 
 async def sending_back(
-    logs: RunLogs, state: RunState, wait: OpenWait, name: str, command: CommandReceived
-) -> CommandReceived:
+    logs: RunLogs, state: RunState, wait: OpenWait, name: str, command: Deny
+) -> SendBack:
     """Turn a rejection into the command that sends the run back to the step `name`.
 
     Raises:
@@ -59,8 +58,17 @@ async def sending_back(
         commit = await logs.record(run.run_id, run.position(target.step))
         assert isinstance(commit, StepCommitted)
         rejection = run.decision_of(command, target.step, commit.output, time.time())
-        request = SendBack(rejection, accuser, lineage, is_from_child=run is not state)
-        return replace(command, kind="back", value=name, send_back=request)
+        return SendBack(
+            command.id,
+            command.by,
+            wait=command.wait,
+            note=command.note,
+            is_bulk=command.is_bulk,
+            rejection=rejection,
+            accuser=accuser,
+            lineage=lineage,
+            is_from_child=run is not state,
+        )
     names = ", ".join(await earlier_steps(logs, state, wait)) or "none"
     raise AgentRaftError(
         f"run {state.run_id}: blame must name an earlier step that this item depends on, got "

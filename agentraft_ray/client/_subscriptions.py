@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
 from agentraft_ray._engine.observers import events_after, location_of, rewound_before
+from agentraft_ray._protocol.command_types import Endorse, ReviewCommand
 from agentraft_ray._protocol.records import (
     CallRecorded,
     Certificate,
@@ -28,7 +29,6 @@ from agentraft_ray.events import Event
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
-    "ENDORSE",
     "FIRST_READ_RECORDS",
     "FoldCache",
     "RunFold",
@@ -36,9 +36,6 @@ __all__ = [
     "next_read_size",
     "require_run",
 ]
-
-ENDORSE = "endorse"
-"""The kind of command that records one of several required approvals."""
 
 FIRST_READ_RECORDS = 64
 """The number of records in the first read of a log, when their size is still unknown."""
@@ -70,8 +67,9 @@ class RunFold:
     def __init__(self, logs: RunLogs, run_id: str) -> None:
         self.state = RunState(run_id)
         self.commits: dict[int, CurrentCommit] = {}
-        # The endorsements and the applied decisions, by the id that they name.
-        self.decisions: dict[str, list[CommandTaken]] = {}
+        # The applied decisions, by the id of their wait.
+        self.decisions: dict[str, list[ReviewCommand]] = {}
+        self.endorsements: list[Endorse] = []
         # The wait that each decision without effect has named, by the id of its command.
         self.unapplied: dict[str, str] = {}
         # The latest attempt that recorded a call, for each step that has not committed.
@@ -139,12 +137,19 @@ class RunFold:
                 ] += 1
             for step, _ in record.removed:
                 self.commits.pop(step, None)
-        elif type(record) is CommandTaken and record.wait:
-            if record.applied or record.kind == ENDORSE:
-                self.decisions.setdefault(record.wait, []).append(record)
-            else:
-                self.unapplied[record.id] = record.wait
+        elif type(record) is CommandTaken:
+            self._note_command(record)
         return record
+
+    def _note_command(self, record: CommandTaken) -> None:
+        command = record.command
+        if isinstance(command, Endorse):
+            self.endorsements.append(command)
+        elif isinstance(command, ReviewCommand) and command.wait:
+            if record.applied:
+                self.decisions.setdefault(command.wait, []).append(command)
+            else:
+                self.unapplied[command.id] = command.wait
 
 
 class FoldCache:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
+from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick
+from agentraft_ray._protocol.messages import SendBack
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.codec import decode_output
@@ -230,10 +232,10 @@ async def authorized(
     check_pipeline_access(principal, state.plan.spec.name)
     decision = replace(decision, by=principal.name)
     command = None if run.has(command_id) else await run.command(decision)
-    if command is not None and command.send_back is not None:
-        blamed = await client.logs.first_record(command.send_back.rejection.run)
+    if isinstance(command, SendBack):
+        blamed = await client.logs.first_record(command.rejection.run)
         check_pipeline_access(principal, blamed.plan.name)
-    elif command is not None and command.kind != "deny":
+    elif command is not None and not isinstance(command, Deny):
         wait = run.wait(decision.wait_id)
         output = None
         if wait.about == "result":
@@ -241,16 +243,18 @@ async def authorized(
         elif await run.overruled_by(command):
             check_scope(principal, "overrule")
         # The rule must see an edit in its final form, which only the run's owner can compute.
-        if command.kind == "edit" and not approvers.is_default:
+        if isinstance(command, Edit) and not approvers.is_default:
             decision = replace(decision, needs_approval=True)
         if wait.about == "output":
-            picked = state.poll(wait.step).find(command.value) if command.kind == "pick" else None
+            picked = None
+            if isinstance(command, Pick):
+                picked = state.poll(wait.step).find(command.candidate)
             payload = (picked or state.proposed[wait.step]).output
             output = decode_output(
                 await payload_data(client.logs, state.run_id, payload, wait.position)
             )
         elif wait.about in ("question", "entity"):
-            answer = command.value if wait.about == "question" else command.kind
+            answer = command.text if isinstance(command, Answer) else command.kind
             output = {"question": wait.question.text, "answer": answer}
         needed = await approvers.needed(
             Approval(

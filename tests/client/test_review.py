@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel
 
 from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, llm, wrap
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Approve, Edit
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
@@ -31,6 +31,7 @@ from agentraft_ray.evaluation import Audit
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
+from tests.decisions import command_of
 
 
 @dataclass
@@ -134,9 +135,7 @@ def edit_text(data: bytes) -> str:
 def test_edit_keeps_declared_types(value: object) -> None:
     declared = OutputType.of_annotation(type(value))
     data = declared.encode(value)
-    edited = typed_edit(
-        CommandReceived("c", "edit", value=edit_text(data), data=data), declared, 999
-    )
+    edited = typed_edit(Edit("c", text=edit_text(data), shown=data), declared, 999)
     assert not edited.problem
     assert declared.decode(edited.data) == value
 
@@ -182,7 +181,7 @@ class Sourced(BaseModel):
 def converted(annotation: object, value: object, text: str = "") -> Any:
     declared = OutputType.of_annotation(annotation)
     data = declared.encode(value)
-    command = CommandReceived("c", "edit", value=text or edit_text(data), data=data)
+    command = Edit("c", text=text or edit_text(data), shown=data)
     edited = typed_edit(command, declared, 999)
     return edited.problem or declared.decode(edited.data)
 
@@ -247,7 +246,7 @@ async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> Non
     coordinator = shop(Step("refund", refund, approve_before=True))
 
     async def send(name: str, wait: str, **fields: Any) -> str:
-        command = stored_command(CommandReceived(name, "approve", wait, **fields))
+        command = stored_command(Approve(name, wait=wait, **fields))
         await push(coordinator.client.logs, "r", command)
         await coordinator.resume("r")
         return "".join(wait.id for wait in await coordinator.client.waits("r"))
@@ -260,9 +259,9 @@ async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> Non
     start = (await only_item(coordinator)).wait.id
     assert await send("stale", denied) == start != denied
     output = await send("start", start)
-    assert await send("late", start, overrule=True) == output != start
+    assert await send("late", start, note="Checked") == output != start
     assert await send("implicit", output) == output
-    assert await send("explicit", output, overrule=True) == ""
+    assert await send("explicit", output, note="Checked") == ""
 
 
 async def test_start_after_a_rollback_is_a_new_wait() -> None:
@@ -341,7 +340,7 @@ async def test_repeat_of_a_decision_that_came_second_fails_again(is_taken: bool)
     await coordinator.run(Task("t", id="r"))
     client, wait = coordinator.client, (await only_item(coordinator)).wait
     for kind in ("approve", "deny"):
-        await push(client.logs, "r", stored_command(CommandReceived(kind, kind, wait.id)))
+        await push(client.logs, "r", stored_command(command_of(kind, kind, wait.id)))
     if is_taken:
         await coordinator.resume("r")
     assert await client.decide(Decision("r", wait.id, "accept"), command_id="approve") == 0

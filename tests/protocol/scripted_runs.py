@@ -16,7 +16,6 @@ from agentraft_ray._protocol.messages import (
     AskQuestion,
     CallEvent,
     ChildTotal,
-    CommandReceived,
     ComputeKeys,
     CountFields,
     CountReturned,
@@ -56,6 +55,7 @@ from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
+from tests.decisions import command_of
 from tests.simulator.new_checks import fork_with_verifiers
 
 RUN = "run-1"
@@ -133,7 +133,7 @@ class ScriptedRun:
 
     def answers_question(self, question: str, answer: str, name: str) -> ScriptedRun:
         return self.feed(
-            CommandReceived(name, "answer", self._wait(0, question.encode()), answer, "ann")
+            command_of(name, "answer", self._wait(0, question.encode()), answer, "ann")
         )
 
     def _wait(self, step: int, subject: bytes | None) -> str:
@@ -217,7 +217,7 @@ class ScriptedRun:
         data = digest(output.encode()) if output else b""
         subject, value = (None, data.hex()[:12]) if kind == "pick" else (data, "")
         wait = self._wait(step, subject)
-        return self.feed(CommandReceived(name, kind, wait, value, "ann", overrule=overrule))
+        return self.feed(command_of(name, kind, wait, value, "ann", "Checked" if overrule else ""))
 
     def feed_tick(self, after_s: float) -> ScriptedRun:
         return self.feed(Tick(), after_s)

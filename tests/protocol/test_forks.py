@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agentraft_ray._protocol import RunMachine, decode_record, encode_record, fold
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Approve
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, StepCommitted
 from agentraft_ray._protocol.waits import open_waits
@@ -32,7 +32,7 @@ def test_fork_can_approve_inherited_pending_output() -> None:
     log = forked(ScriptedRun(only=StepSpec("only", (), needs_approval=True)).commits("one"))
     machine = RunMachine(fold(FORK, log))
     machine.start(200.0)
-    machine.feed(CommandReceived("c1", "approve", open_waits(machine.state)[0].id), 201.0)
+    machine.feed(Approve("c1", wait=open_waits(machine.state)[0].id), 201.0)
     ready = machine.take_ready()
     assert ready is not None
     assert ready.outcome == "succeeded"

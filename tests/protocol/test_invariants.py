@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from agentraft_ray._protocol import RunMachine, RunState, decode_record, encode_record, fold
 from agentraft_ray._protocol.messages import (
     Call,
-    CommandReceived,
     PermitGranted,
     StepRaised,
     StepReturned,
@@ -37,6 +36,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.identity import GENESIS, chain
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
+from tests.decisions import command_of
 from tests.protocol.scripted_runs import RUN, SCRIPTED, ScriptedRun
 from tests.simulator.world import World
 
@@ -265,10 +265,10 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
 
 
 @pytest.mark.slow
-@given(st.text(max_size=12), st.text(max_size=32))
+@given(
+    st.sampled_from(["approve", "deny", "pick", "edit", "answer", "other"]), st.text(max_size=32)
+)
 def test_unknown_command_is_removed_from_inbox_and_ignored(kind: str, wait: str) -> None:
-    if kind in {"wake", "cancel"}:
-        return
     for make in SCRIPTED.values():
         run = make()
         machine = RunMachine(fold(RUN, run.log[:3]))
@@ -279,7 +279,7 @@ def test_unknown_command_is_removed_from_inbox_and_ignored(kind: str, wait: str)
         if machine.state.finished is not None:
             continue
         parked = machine.state.parked
-        machine.feed(CommandReceived("strange", kind, wait), 1e6)
+        machine.feed(command_of("strange", kind, wait), 1e6)
         ready = machine.take_ready()
         assert ready is not None
         assert ready.taken == ("strange",)

@@ -11,6 +11,15 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
+from agentraft_ray._protocol.command_types import (
+    Answer,
+    Approve,
+    Cancel,
+    Edit,
+    OutputCommand,
+    Pick,
+    Wake,
+)
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -303,54 +312,42 @@ def command_was_sent(log: LogModel, record: Record, tally: Tally) -> str | None:
     """Check that a command is processed once, exactly as it was sent."""
     if not isinstance(record, CommandTaken):
         return None
-    if record.id in log.commands and (
-        record.applied or (log.run, record.id) not in tally.repeated_commands
+    taken = record.command
+    if taken.id in log.commands and (
+        record.applied or (log.run, taken.id) not in tally.repeated_commands
     ):
-        return f"command {record.id} is processed twice"
-    given = tally.commands.get((log.run, record.id))
+        return f"command {taken.id} is processed twice"
+    given = tally.commands.get((log.run, taken.id))
     if given is None:
-        return f"command {record.id} was never sent"
-    if (record.kind, record.wait, record.by) != (given.kind, given.wait, given.by):
-        return f"command {record.id} was sent as {given} but recorded as {record}"
-    if record.applied and record.kind not in {
-        "answer",
-        "approve",
-        "deny",
-        "pick",
-        "edit",
-        "cancel",
-        "wake",
-    }:
-        return f"a command of kind {record.kind!r} had an effect"
+        return f"command {taken.id} was never sent"
+    sent, recorded = ((it.kind, getattr(it, "wait", ""), it.by) for it in (given, taken))
+    if sent != recorded:
+        return f"command {taken.id} was sent as {given} but recorded as {record}"
+    if record.applied and not isinstance(taken, Answer | OutputCommand | Cancel | Wake):
+        return f"a command of kind {taken.kind!r} had an effect"
     return None
 
 
 def decision_fits_its_wait(log: LogModel, record: Record, tally: Tally) -> str | None:
     """Check that a wait is decided once, as it was seen, and that overruling is explicit."""
-    if (
-        not isinstance(record, CommandTaken)
-        or not record.applied
-        or record.kind in ("cancel", "wake")
-    ):
+    if not isinstance(record, CommandTaken) or not record.applied:
         return None
-    given, proposal = tally.commands[log.run, record.id], log.proposals.get(record.step)
-    subject = proposal.output.digest if record.kind in ("pick", "edit") else record.output
-    if record.wait in log.decided or tally.shown.get(record.wait) != (
-        log.run,
-        record.step,
-        subject,
-    ):
-        return f"command {record.id} decides a wait that its sender has not seen"
-    if (
-        record.kind == "edit"
-        and not record.problem
-        and record.output != digest(encode_output(json.loads(given.value)))
-    ):
-        return f"command {record.id} proposes an output that its sender has not written"
-    is_overruled = record.kind == "approve" and subject and not proposal.certificate.passed
-    return (
-        f"command {record.id} overrules a verifier" if is_overruled and not given.overrule else None
-    )
+    taken = record.command
+    if not isinstance(taken, Answer | OutputCommand):
+        return None
+    given = tally.commands[log.run, taken.id]
+    proposal = log.proposals.get(record.step)
+    if isinstance(taken, Pick | Edit):
+        subject = proposal.output.digest
+    else:
+        subject = taken.question if isinstance(taken, Answer) else taken.output
+    if taken.wait in log.decided or tally.shown.get(taken.wait) != (log.run, record.step, subject):
+        return f"command {taken.id} decides a wait that its sender has not seen"
+    is_valid_edit = isinstance(taken, Edit) and not taken.problem
+    if is_valid_edit and taken.output != digest(encode_output(json.loads(given.text))):
+        return f"command {taken.id} proposes an output that its sender has not written"
+    is_overruled = isinstance(taken, Approve) and subject and not proposal.certificate.passed
+    return f"command {taken.id} overrules a verifier" if is_overruled and not given.note else None
 
 
 def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | None:

@@ -11,6 +11,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.command_types import (
+    Answer,
+    Approve,
+    Cancel,
+    Edit,
+    LoggedCommand,
+    OutputCommand,
+    Pick,
+    ReviewCommand,
+)
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.plan import PlanSpec, StepSpec
 from agentraft_ray._protocol.records import (
@@ -281,10 +291,12 @@ class LogModel:
 
     def _track_decisions(self, record: Record) -> None:
         match record:
-            case CommandTaken(step=step, kind=kind, applied=True, problem="") if (
-                record.output and kind != "answer"
-            ):
-                self.rulings.setdefault((step, self.inputs(step), record.output), []).append(kind)
+            case CommandTaken(command=Edit() as edit) if edit.problem:
+                pass
+            case CommandTaken(
+                step=step, applied=True, command=OutputCommand(kind=kind, output=output)
+            ) if output:
+                self.rulings.setdefault((step, self.inputs(step), output), []).append(kind)
                 self.hinted |= {step} if kind == "deny" else set()
             case DecisionDeferred(step=step, output=output) if not record.decision.is_refusal:
                 kind = "deny" if record.decision.kind == "reject" else "approve"
@@ -358,28 +370,34 @@ class LogModel:
             case RolledBack():
                 self._roll_back(record)
             case CommandTaken():
-                self.commands.add(record.id)
-                self.cancelled = self.cancelled or (record.applied and record.kind == "cancel")
-                if record.applied and record.kind == "answer":
-                    self.questions.get(record.step, set()).discard(record.output)
-                    if record.note == "no":
-                        self.accusers.pop(record.step, None)
-                    self.allowed.add(record.step)
-                    self.answers.setdefault(record.output, []).append(record.note)
-                    self.journal(record.step).answers[record.output] = record.note
-                if record.applied and record.wait:
-                    self.decided.add(record.wait)
-                if record.applied and record.kind == "edit" and not record.problem:
-                    self.picks[record.step] = record.output
-                    self.edits.add((record.step, record.lineage, record.output))
-                if record.applied and record.kind == "pick":
-                    self.picks[record.step] = record.output
-                if record.applied and record.kind == "approve":
-                    self.approvals.add((record.step, record.lineage, record.output))
+                self.commands.add(record.command.id)
+                if record.applied:
+                    self._apply_command(record.command, record.step, record.lineage)
             case RunFinished():
                 self.finished = record
             case RunReopened():
                 self._reopen(record)
+
+    def _apply_command(self, command: LoggedCommand, step: int, lineage: int) -> None:
+        if isinstance(command, ReviewCommand) and command.wait:
+            self.decided.add(command.wait)
+        match command:
+            case Cancel():
+                self.cancelled = True
+            case Answer(question=question, text=text):
+                self.questions.get(step, set()).discard(question)
+                if text == "no":
+                    self.accusers.pop(step, None)
+                self.allowed.add(step)
+                self.answers.setdefault(question, []).append(text)
+                self.journal(step).answers[question] = text
+            case Edit(output=output, problem=""):
+                self.picks[step] = output
+                self.edits.add((step, lineage, output))
+            case Pick(output=output):
+                self.picks[step] = output
+            case Approve(output=output):
+                self.approvals.add((step, lineage, output))
 
     def _roll_back(self, record: RolledBack) -> None:
         self.rollbacks += 1

@@ -20,7 +20,15 @@ from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.recovery import Recovered, Recovery
 from agentraft_ray._engine.scheduler import Scheduler
-from agentraft_ray._protocol import blame, calls, commands, dispatch, transitions, verification
+from agentraft_ray._protocol import (
+    blame,
+    calls,
+    command_types,
+    commands,
+    dispatch,
+    transitions,
+    verification,
+)
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import Journal
@@ -28,7 +36,7 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     Call,
     CallEvent,
-    CommandReceived,
+    ExternalCommand,
     PermitDenied,
     StartEffect,
     StepCalled,
@@ -412,7 +420,7 @@ def opens_every_gate(start_step: Any) -> Any:
 
 
 def leaves_commands(take_command: Any) -> Any:
-    def take(run: Run, command: CommandReceived) -> None:
+    def take(run: Run, command: ExternalCommand) -> None:
         take_command(run, command)
         run._taken = ()
 
@@ -595,10 +603,12 @@ def uses_the_last_answer(apply: Any) -> Any:
 
     def overwrite(state: RunState, record: CommandTaken) -> None:
         apply(state, record)
-        step, question = questions.setdefault(record.wait, (record.step, record.output))
+        if not isinstance(answer := record.command, command_types.Answer):
+            return
+        step, question = questions.setdefault(answer.wait, (record.step, answer.question))
         journal = state.of(step).journal
-        if record.kind == "answer" and journal is not None and question in journal.answers:
-            journal.answers[question] = record.note
+        if journal is not None and question in journal.answers:
+            journal.answers[question] = answer.text
 
     return overwrite
 

@@ -9,19 +9,22 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from agentraft_ray._engine.managed_run import RunRequest
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.waits import DECISION_OF, CommandKind, open_waits
 from agentraft_ray._values.codec import encode_output
-from agentraft_ray.checkpoint._log.commands import command_event, push, wake_command
+from agentraft_ray.checkpoint._log.commands import command_event, push, stored_command, wake_command
 from agentraft_ray.checkpoint._run_store import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import StoreError
 from agentraft_ray.limits import Budget
+from tests.decisions import command_of
 from tests.simulator.agents import ANSWERS
 from tests.simulator.flaky_store import Connection
 from tests.simulator.log_model import LogModel
@@ -207,7 +210,10 @@ class Operators:
         own = [wait for wait, (run, _, _) in shown.items() if run == log.run]
         wait = rng.choice(own or ["", *shown])
         kind = rng.choice(("approve", "approve", "deny", "shrug"))
-        self._push(log.run, kind=kind, wait=wait, overrule=True)
+        command = stored_command(command_of(self._new_id(), kind, wait, by=_BY, note="Checked"))
+        if kind == "shrug":
+            command = command._replace(body=msgspec.msgpack.encode({"type": kind}))
+        self._push(log.run, command)
 
     def _try_again(self, log: LogModel) -> None:
         rng, budget = self.world.rng, log.plan.policies.budget
@@ -247,19 +253,16 @@ class Operators:
                     await self._client.decide(decision, command_id=self._new_id())
                 else:  # An edit of a number is invalid, because its text is not JSON.
                     old = rng.choice(("text", "text", 0))
-                    self._push(
-                        run,
-                        kind=kind,
-                        wait=wait.id,
-                        value=json.dumps(value) if old and kind == "edit" else value,
-                        data=encode_output(old),
-                        overrule=rng.random() < 0.5,
-                    )
+                    text = json.dumps(value) if old and kind == "edit" else value
+                    note = "Checked" if rng.random() < 0.5 and kind == "approve" else ""
+                    command = command_of(self._new_id(), kind, wait.id, text, _BY, note)
+                    if isinstance(command, Edit):
+                        command = replace(command, shown=encode_output(old))
+                    self._push(run, stored_command(command))
 
         self._spawn(self._waking_on_error(run, decide))
 
-    def _push(self, run: str, **body: object) -> None:
-        command = Command(self._new_id(), msgspec.msgpack.encode({**body, "by": _BY}))
+    def _push(self, run: str, command: Command) -> None:
         self._spawn(self._waking_on_error(run, partial(push, self._client.logs, run, command)))
 
     async def _waking_on_error(self, run: str, send: Callable[[], Awaitable[object]]) -> None:

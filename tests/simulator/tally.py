@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.messages import ExternalCommand
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import LocalPermit, Permit
 
@@ -114,7 +114,7 @@ class Tally:
     # Keyed by the id that each verdict carries in its `prompt` field.
     judgements: dict[str, Judgement] = field(default_factory=dict)
     # The commands that were sent, by (run, command id).
-    commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)
+    commands: dict[tuple[str, str], ExternalCommand] = field(default_factory=dict)
     # The run, step and subject that a reviewer saw, by wait id.
     shown: dict[str, tuple[str, int, bytes]] = field(default_factory=dict)
     # The commands that a store accepted again after losing them.

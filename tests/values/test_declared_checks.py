@@ -14,7 +14,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 
 from agentraft_ray import Pipeline, Step, Task, Vote, llm, wrap
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.edits import typed_edit
@@ -59,7 +59,7 @@ def shipped(annotation: Any, value: Any) -> Any:
 def entered(annotation: Any, value: Any, old: Any = None) -> Any:
     declared = OutputType.of_annotation(annotation)
     data = b"" if old is None else declared.encode(old)
-    command = CommandReceived("c", "edit", value=json.dumps(value), data=data)
+    command = Edit("c", text=json.dumps(value), shown=data)
     edit = typed_edit(command, declared, 9_999)
     return edit.problem or declared.decode(edit.data, is_new=True)
 

@@ -58,7 +58,7 @@ class InboxReader(Generic[P]):
             for command in commands:
                 if (
                     command.id not in (run.seen or ())
-                    and not command_event(run.run_id, command, self._logs.cipher).by_parent
+                    and not command_event(run.run_id, command, self._logs.cipher).is_from_parent
                 ):
                     self._tasks.spawn_write(
                         partial(wake_parent, self._logs, parent, run.run_id, command.id)

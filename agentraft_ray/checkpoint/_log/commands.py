@@ -15,8 +15,18 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.command_types import (
+    AddParent,
+    Cancel,
+    Edit,
+    Ending,
+    Endorse,
+    ReviewCommand,
+    Unreadable,
+    Wake,
+)
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import Announce, CommandReceived
+from agentraft_ray._protocol.messages import Announce, ExternalCommand
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     RunAdmitted,
@@ -68,12 +78,8 @@ MAX_TEXT_CHARS = 2_000
 MAX_ANSWER_CHARS = 100_000
 # The prefix of the id of a command that registers a parent. The parent's run id follows.
 _ADDED_PARENT = "parent "
-# The kind of a command without effect that marks a run as about to end.
-_ENDING = "ending"
 
-
-# An inbox stores a command as a map of the fields that differ from these defaults.
-_DEFAULTS = msgspec.structs.asdict(CommandReceived("", ""))
+_decoder: msgspec.msgpack.Decoder[ExternalCommand] = msgspec.msgpack.Decoder(ExternalCommand)
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
@@ -117,9 +123,7 @@ async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
     """
     if (await logs.first_record(run_id)).task.parent == parent:
         return False
-    command = stored_command(
-        CommandReceived(_ADDED_PARENT + parent, "share", by=parent, by_parent=True)
-    )
+    command = stored_command(AddParent(_ADDED_PARENT + parent, parent))
     return await push(logs, run_id, command, wakes_parent=False)
 
 
@@ -138,43 +142,41 @@ async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
 
 def wake_command(by: str = "") -> Command:
     """Return a command that resumes the steps of a run that are waiting for other runs."""
-    return stored_command(CommandReceived(f"wake-{uuid.uuid4().hex}", "wake", by=by))
+    return stored_command(Wake(f"wake-{uuid.uuid4().hex}", by))
 
 
 def _blob_name(command: Command) -> bytes:
     return b"command\x00" + command.id.encode()
 
 
-def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
+def command_event(run_id: str, command: Command, cipher: Cipher) -> ExternalCommand:
     """Convert a stored command to an event for the state machine.
 
     An unreadable command becomes an event without effect, so that it still leaves the inbox.
     """
     try:
         body = cipher.decrypt_blob(run_id, _blob_name(command), command.body)
-        unchecked = CommandReceived(command.id, **msgspec.msgpack.decode(body))
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(unchecked), type=CommandReceived)
-    except (msgspec.MsgspecError, TypeError, ValueError, LogCorrupted):
-        return CommandReceived(command.id, "unreadable")
+        return replace(_decoder.decode(body), id=command.id)
+    except (msgspec.MsgspecError, ValueError, LogCorrupted):
+        return Unreadable(command.id)
 
 
-def untyped_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
+def untyped_event(run_id: str, command: Command, cipher: Cipher) -> ExternalCommand:
     """Return `command_event` for a process without the pipeline. An edit becomes plain data."""
     event = command_event(run_id, command, cipher)
-    if event.kind != "edit":
+    if not isinstance(event, Edit):
         return event
     try:
-        return replace(event, data=encode_output(msgspec.json.decode(event.value)))
+        return replace(event, data=encode_output(msgspec.json.decode(event.text)))
     except (msgspec.DecodeError, RecursionError, OutputNotEncodable):
         return replace(event, problem="the edit is not valid data")
 
 
-def stored_command(event: CommandReceived) -> Command:
+def stored_command(event: ExternalCommand) -> Command:
     """Return the command that `command_event` converts to an event, with its texts shortened."""
-    by = plain_text(event.by, MAX_TEXT_CHARS)
-    note = plain_text(event.note, MAX_TEXT_CHARS)
-    fields = msgspec.structs.asdict(replace(event, id="", by=by, note=note))
-    body = {name: value for name, value in fields.items() if value != _DEFAULTS[name]}
+    body = replace(event, id="", by=plain_text(event.by, MAX_TEXT_CHARS))
+    if isinstance(body, ReviewCommand | Endorse):
+        body = replace(body, note=plain_text(body.note, MAX_TEXT_CHARS))
     return Command(event.id, msgspec.msgpack.encode(body))
 
 
@@ -184,7 +186,7 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
     `by_parent` marks the cancellation of a child run whose parent has ended.
     """
     by = "its parent" if by_parent else by
-    return stored_command(CommandReceived(uuid.uuid4().hex, "cancel", by=by, by_parent=by_parent))
+    return stored_command(Cancel(uuid.uuid4().hex, by, by_parent=by_parent))
 
 
 async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
@@ -203,8 +205,9 @@ async def _is_ending(logs: RunLogs, run_id: str) -> bool:
     """Return True if a run has ended or is about to end."""
     # Read the inbox first, because the append that ends a run removes its commands.
     commands = await logs.store.inbox(run_id)
-    kinds = {command_event(run_id, command, logs.cipher).kind for command in commands}
-    return bool(kinds & {"cancel", _ENDING}) or (await logs.meta(run_id)).status == "finished"
+    events = (command_event(run_id, command, logs.cipher) for command in commands)
+    is_marked = any(isinstance(event, Cancel | Ending) for event in events)
+    return is_marked or (await logs.meta(run_id)).status == "finished"
 
 
 async def _cancel_child(logs: RunLogs, run_id: str, parent: str) -> None:
@@ -253,7 +256,7 @@ async def cancel_children(logs: RunLogs, parent: RunState) -> None:
             )
 
     if parent.children:
-        mark = stored_command(CommandReceived(uuid.uuid4().hex, _ENDING, by_parent=True))
+        mark = stored_command(Ending(uuid.uuid4().hex))
         await push(logs, parent.run_id, mark, wakes_parent=False)
         await asyncio.gather(*map(cancel, parent.children))
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._values.codec import Kept, decode_output, output_as_json
 from agentraft_ray._values.comparison import file_locations
@@ -64,19 +64,16 @@ def has_classes_of(value: Any, raw: Any) -> bool:
             return True
 
 
-def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -> CommandReceived:
-    """Return an edit with exactly its value in the step's type, or with the problem that it has.
-
-    `command.data` is the old output, or b"" if there is none.
-    """
+def typed_edit(command: Edit, declared: OutputType, max_bytes: int) -> Edit:
+    """Return an edit with exactly its value in the step's type, or with the problem that it has."""
     try:
         old = None
         originals = []
-        if command.data:
-            old = decode_output(command.data)
+        if command.shown:
+            old = decode_output(command.shown)
             with contextlib.suppress(OutputMismatch):  # No part of an invalid output is trusted.
-                originals.append(declared.decode(command.data, is_new=True))
-        value = declared.assign(exact_json(command.value), "the edit", originals)
+                originals.append(declared.decode(command.shown, is_new=True))
+        value = declared.assign(exact_json(command.text), "the edit", originals)
         # Encoding would read the file.
         if file_locations(value) - file_locations(old):
             return replace(command, problem="an edit cannot refer to another file")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from agentraft_ray._protocol.command_types import Answer, Approve, Edit, Pick
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -12,7 +13,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint._log.commands import untyped_event
+from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
 
@@ -43,12 +44,12 @@ async def is_kept(logs: RunLogs, run_id: str, rerun: Rerun) -> bool:
 
 async def _has_human_value(logs: RunLogs, state: RunState, records: list[Record]) -> bool:
     """Return True if a human has accepted an output or answered, even if the run still waits."""
-    taken = (it for it in records if isinstance(it, CommandTaken) and it.applied)
-    if state.decisions.chosen or any(it.kind == "answer" and not it.is_default for it in taken):
+    taken = (it.command for it in records if isinstance(it, CommandTaken) and it.applied)
+    if state.decisions.chosen or any(isinstance(it, Answer) and not it.is_default for it in taken):
         return True
     pending = await logs.store.inbox(state.run_id) if state.finished is None else ()
-    kinds = {untyped_event(state.run_id, command, logs.cipher).kind for command in pending}
-    return not kinds.isdisjoint(("answer", "approve", "pick", "edit"))
+    commands = (command_event(state.run_id, command, logs.cipher) for command in pending)
+    return any(isinstance(it, Answer | Approve | Pick | Edit) for it in commands)
 
 
 def _has_called_model(state: RunState, records: list[Record]) -> bool:

@@ -12,7 +12,7 @@ from agentraft_ray._protocol.commands import take_command
 from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.effect_answers import as_decision, selected, selection_problem, undoing
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.messages import Amend
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     RunReopened,
@@ -139,7 +139,7 @@ async def reopen(
             )
 
 
-async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None:
+async def amend(logs: RunLogs, seen: RunState, command: Amend) -> None:
     """Reopen an ended run, apply a command and end the run again, all in one append.
 
     Raises:
@@ -215,7 +215,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
         as_decision(answer, run_id, last, state.plan.name(last), time.time(), by=by)
         for answer in undoing(selected(listed, names))
     )
-    await amend(logs, state, CommandReceived(uuid.uuid4().hex, "amend", by=by, decisions=decisions))
+    await amend(logs, state, Amend(uuid.uuid4().hex, by, decisions=decisions))
 
 
 def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
