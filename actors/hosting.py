@@ -28,6 +28,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.connections import join_fleet
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.process_permits import process_permits
+from agentraft_ray._serving.settings import Engines
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import chain
 from agentraft_ray._values.codec import decode_output
@@ -66,7 +67,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, 
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.telemetry._tracing import tracing
 from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
-from agentraft_ray.verifier._engine_settings import Engines
 
 __all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
+    from agentraft_ray._prompts.step import llm
     from agentraft_ray._providers.callers import allow_incomplete
     from agentraft_ray._values.file import File
-    from agentraft_ray.agents._llm.step import llm
     from agentraft_ray.agents._recorded.step import recorded
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
@@ -64,7 +64,7 @@ else:
             "coordinator._wrap": "wrap",
             "_providers.callers": "allow_incomplete",
             "_values.file": "File",
-            "agents._llm.step": "llm",
+            "_prompts.step": "llm",
             "agents._recorded.step": "recorded",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import ray
 
 from agentraft_ray._providers.connections import join_fleet
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.tracebacks import brief
@@ -22,7 +23,6 @@ from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout,
 from agentraft_ray.cluster._model_starts import ModelStart, check_fit
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._operations import VerifierLike
-from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import as_verifier

@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Collection, Sequence
 import ray
 from ray._private import state as ray_state
 
+from agentraft_ray._serving.settings import EngineOptions, EngineSettings
+from agentraft_ray._serving.vllm.server import probe
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.actors.fleet.applications import Applications
 from agentraft_ray.actors.fleet.demand import RENEWAL_S
@@ -22,8 +24,6 @@ from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings
-from agentraft_ray.verifier.vllm._server import probe
 
 __all__ = ["ModelStart", "check_fit"]
 

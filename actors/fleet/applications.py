@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import RayActorError, RayError
 
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.retries import retry
@@ -21,7 +22,6 @@ from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings
 
 if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle

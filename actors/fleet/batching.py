@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from agentraft_ray._serving.settings import Input, Scores
 from agentraft_ray._util.batching import Batcher
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import Input, Scores
 
 __all__ = ["Result", "ScoreSender"]
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scaling
+from agentraft_ray._serving.settings import EngineSettings, Scaling
 
 __all__ = ["RENEWAL_S", "Demand"]
 

@@ -21,6 +21,7 @@ from typing import Any
 import ray
 
 from agentraft_ray._providers.connections import join_fleet
+from agentraft_ray._serving.settings import EngineSettings, Scaling
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.tracebacks import brief
@@ -33,7 +34,6 @@ from agentraft_ray.actors.fleet.serving import Application
 from agentraft_ray.actors.fleet.status import ModelState, ModelStatus, ServerStatus
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable
 from agentraft_ray.errors import MissingExtra
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scaling
 
 __all__ = ["FleetManager"]
 

@@ -18,6 +18,7 @@ from agentraft_ray._providers.connections import (
     current_verdict_scope,
     in_verdict_scope,
 )
+from agentraft_ray._serving.settings import EngineSettings, Input, Scores
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.fleet.applications import Applications
@@ -29,7 +30,6 @@ from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
 
 __all__ = ["REFRESH_S", "FleetMember", "load_verifier", "shared_applications"]

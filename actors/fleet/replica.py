@@ -16,6 +16,8 @@ import ray
 from ray.exceptions import RayError
 from ray.util.metrics import Gauge
 
+from agentraft_ray._serving.settings import EngineSettings, Input
+from agentraft_ray._serving.vllm.server import SupervisedServer
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.fleet.batching import Result
@@ -23,8 +25,6 @@ from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.status import ServerStatus
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input
-from agentraft_ray.verifier.vllm._server import SupervisedServer
 
 __all__ = ["Replica"]
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 
+from agentraft_ray._serving.settings import EngineSettings, Scaling
+from agentraft_ray._serving.vllm.command import is_cpu_build
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.replica import Replica
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scaling
-from agentraft_ray.verifier.vllm._command import is_cpu_build
 
 if TYPE_CHECKING:
     from ray.serve.config import AutoscalingContext

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 import msgspec
 
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["FleetSettings", "FleetTable", "Rollout", "ShadowResults", "Version"]
 

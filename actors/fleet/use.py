@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from agentraft_ray._serving.settings import EngineSettings, not_ready
 from agentraft_ray.actors.fleet.applications import Applications
 from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, not_ready
 
 __all__ = ["ModelUse"]
 

@@ -35,7 +35,7 @@ class PromptJob(NamedTuple):
     @property
     def pipeline(self) -> Pipeline:
         """The pipeline with that step."""
-        from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
+        from agentraft_ray._prompts.step import llm  # noqa: PLC0415 - slow import
 
         options = dict(self.options)
         if "engine" in options:

@@ -60,6 +60,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import find_wait
+from agentraft_ray._serving.settings import is_not_ready
 from agentraft_ray._util.outages import OVERLOADS
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.checkpoint._log.commands import command_event
@@ -75,7 +76,6 @@ from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._engine_settings import is_not_ready
 from agentraft_ray.verifier.base import Spending, VerifyInput, attributed, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]

@@ -21,6 +21,7 @@ from agentraft_ray._protocol.plan import (
 from agentraft_ray._protocol.records import OwnerCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import is_async
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._values.output_type import OutputType
@@ -53,7 +54,6 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier._checks import checks_in
 from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
-from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier, as_verifier, without

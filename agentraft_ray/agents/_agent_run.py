@@ -17,6 +17,7 @@ from typing import Any, NoReturn, get_type_hints
 from pydantic import PydanticUserError, TypeAdapter
 from pydantic_core import to_jsonable_python
 
+from agentraft_ray._prompts.inputs import with_loaded_files
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
@@ -33,7 +34,6 @@ from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import Schema, by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._prompts import with_loaded_files
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
 from agentraft_ray.agents._recorded.prompts import RecordedPrompt, digest_of

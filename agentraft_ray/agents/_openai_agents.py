@@ -38,6 +38,7 @@ from agents.tool import (
 from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
+from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.file import File
@@ -53,7 +54,6 @@ from agentraft_ray.agents._agent_run import (
 )
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._options import AgentOptions, OnOutage
-from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._recorded.recorder import agent_of_step
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import new_name

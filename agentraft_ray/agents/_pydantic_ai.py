@@ -41,6 +41,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, ToolsetTool, 
 from pydantic_ai.usage import UsageLimits
 from pydantic_core import to_jsonable_python
 
+from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
@@ -55,7 +56,6 @@ from agentraft_ray.agents._agent_run import (
     running_agent,
 )
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call
 from agentraft_ray.agents.adapter import model_settings_of, step_function

@@ -34,6 +34,7 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 from strands.vended_interventions.hitl import HumanInTheLoop
 
+from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._providers.responses.converse import text_of
 from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
@@ -50,7 +51,6 @@ from agentraft_ray.agents._agent_run import (
     running_agent,
 )
 from agentraft_ray.agents._options import AgentOptions, OnOutage, with_context
-from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError

@@ -12,7 +12,7 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.verifier.base import Verifier, settable
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier._engine_settings import EngineSettings
+    from agentraft_ray._serving.settings import EngineSettings
 
 __all__ = [
     "CombinedVerifier",

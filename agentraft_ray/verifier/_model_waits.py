@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 
+from agentraft_ray._serving.settings import is_not_ready
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
-from agentraft_ray.verifier._engine_settings import is_not_ready
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
 __all__ = ["around_model_waits", "ask_when_ready"]

@@ -43,7 +43,7 @@ from agentraft_ray.taxonomy import (
 from agentraft_ray.trace import TracedCall
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier._engine_settings import EngineSettings
+    from agentraft_ray._serving.settings import EngineSettings
 
 __all__ = [
     "GIVEN",

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from agentraft_ray._prompts.output import OutputFormat
 from agentraft_ray._providers import ProviderConfig, ProviderLimits, generate
-from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from benchmarks.chains.statements import TIMEOUT_S

@@ -18,11 +18,11 @@ import click
 import ray
 
 from agentraft_ray import Step, StepContext, Task, Verifier, llm, wrap
+from agentraft_ray._serving.settings import EngineOptions
 from agentraft_ray.actors.fleet.status import ModelStatus, ServerStatus
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.taxonomy import VerificationResult, score_of
 from agentraft_ray.verifier import FleetVerifier, LabelledCase, RulesVerifier, VLLMVerifier
-from agentraft_ray.verifier._engine_settings import EngineOptions
 from agentraft_ray.verifier.calibration._measurement import verify_cases
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark

@@ -15,14 +15,14 @@ from typing import Any
 
 from agentraft_ray import Pipeline, Step, Task, VerifyInput, wrap
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
+from agentraft_ray._serving.model_files import servable_path
+from agentraft_ray._serving.settings import Engines
+from agentraft_ray._serving.vllm.command import dtype_of
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier._engine_settings import Engines
 from agentraft_ray.verifier._prompt import JudgeSources
-from agentraft_ray.verifier.vllm._command import dtype_of
-from agentraft_ray.verifier.vllm._models import servable_path
 from agentraft_ray.verifier.vllm._prompts import Prompter
-from agentraft_ray.verifier.vllm._server import local_engines
 from benchmarks.environments import ROOT
 from benchmarks.verifiers.load import Load, load_of
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from agentraft_ray import TieredVerifier, Verifier
+from agentraft_ray._serving.settings import EngineSettings, Scores
 from agentraft_ray.actors.fleet import batching
 from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.demand import Demand
@@ -15,7 +16,6 @@ from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier import AllOf, FleetVerifier, RulesVerifier, Scaling
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from tests.actors.hosted import until
 from tests.verifier.vllm.test_vllm import request
 

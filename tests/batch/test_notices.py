@@ -10,9 +10,9 @@ import openai
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, Verifier
+from agentraft_ray._serving.settings import not_ready
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from agentraft_ray.verifier._engine_settings import not_ready
 from tests.engine.test_manager_losses import until
 from tests.engine.test_unloading import wrapped
 

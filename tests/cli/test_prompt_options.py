@@ -9,14 +9,14 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from agentraft_ray.verifier.vllm._server import local_engines
-from tests.agents.test_self_hosted import instruct, prompts
 from tests.cli.conftest import CommandResult
 from tests.documents import form
 from tests.fake_vllm import COMMAND
+from tests.prompts.test_self_hosted import instruct, prompts
 
 pytestmark = pytest.mark.server
 

@@ -17,7 +17,7 @@ from agentraft_ray.verifier import VLLMVerifier
 from tests import fake_vllm
 from tests.docs.docstrings import examples_of, hosted_models, run_example, typed
 from tests.docs.pages import ROOT
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 pytestmark = [pytest.mark.slow, pytest.mark.server]
 

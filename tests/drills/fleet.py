@@ -13,10 +13,10 @@ from ray import serve
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._providers.connections import ProviderConnections
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._server import local_engines
 from benchmarks.harness.processes import CpuMeter
 from tests.checkpoint.servers import running
 from tests.drills import work
@@ -26,7 +26,7 @@ from tests.fake_vllm import COMMAND, servers
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
 from tests.ray.test_fleet import Site
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 pytestmark = pytest.mark.ray
 

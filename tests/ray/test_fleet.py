@@ -19,6 +19,7 @@ from ray import serve
 
 from agentraft_ray import TieredVerifier, VerificationResult, Verifier
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.actors.fleet.applications import Applications, delete_fleet
 from agentraft_ray.actors.fleet.member import FleetMember
 from agentraft_ray.actors.fleet.registry import Registry
@@ -34,9 +35,8 @@ from agentraft_ray.verifier import (
     VerifyInput,
     VLLMVerifier,
 )
-from agentraft_ray.verifier._engine_settings import EngineSettings
 from tests.fake_vllm import COMMAND, events, servers
-from tests.verifier.vllm.test_served_models import adapter, model
+from tests.serving.test_served_models import adapter, model
 from tests.verifier.vllm.test_vllm import request as verify_input
 
 psutil = pytest.importorskip("psutil")  # Ray includes it.

@@ -28,16 +28,16 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._cli.cluster import status as status_command
+from agentraft_ray._serving.addresses import publish
 from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import RulesVerifier, Scaling, VLLMVerifier
-from agentraft_ray.verifier._addresses import publish
-from tests.agents.test_self_hosted import instruct, prompts
 from tests.fake_vllm import events, servers
+from tests.prompts.test_self_hosted import instruct, prompts
+from tests.serving.test_served_models import adapter, model
 from tests.unequal_cluster import UnequalCluster, until
 from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
-from tests.verifier.vllm.test_served_models import adapter, model
 from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.ray

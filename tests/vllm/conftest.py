@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task
+from agentraft_ray._serving.settings import Scores
+from agentraft_ray._serving.vllm.command import is_cpu_build
 from agentraft_ray.verifier import VerifyInput
-from agentraft_ray.verifier._engine_settings import Scores
-from agentraft_ray.verifier.vllm._command import is_cpu_build
 from tests.lean_python import LEAN_PATH
 from tests.unequal_cluster import UnequalCluster, unequal_cluster
 from tests.verifier.vllm.test_vllm import classifier_texts

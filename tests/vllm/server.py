@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from agentraft_ray._serving.model_files import servable_path
+from agentraft_ray._serving.vllm.command import serve_command, serve_environment
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._command import serve_command, serve_environment
-from agentraft_ray.verifier.vllm._models import servable_path
 from tests.ports import free_port
 from tests.vllm.conftest import until
 

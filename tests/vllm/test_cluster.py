@@ -18,9 +18,9 @@ from ray.serve.context import _get_global_client
 
 from agentraft_ray import Limits, RunResult, Task, Verifier, wrap
 from agentraft_ray._cli.cluster import status as status_command
+from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMVerifier
-from agentraft_ray.verifier.vllm._served_model import ServedModel
 from benchmarks.harness.runs import map_blocking
 from tests.fake_vllm import alive
 from tests.lean_ray import lean_ray

@@ -15,8 +15,8 @@ from huggingface_hub import snapshot_download
 from pydantic import BaseModel
 
 from agentraft_ray import Step, llm, wrap
-from agentraft_ray.verifier._engine_settings import EngineSettings
-from agentraft_ray.verifier.vllm._command import BASE_MODEL, serve_command, serve_environment
+from agentraft_ray._serving.settings import EngineSettings
+from agentraft_ray._serving.vllm.command import BASE_MODEL, serve_command, serve_environment
 from benchmarks.performance.steps.systems import free_port, server
 from tests.vllm.conftest import DEADLINE_S
 

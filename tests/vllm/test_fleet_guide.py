@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.verifier._addresses import publish
+from agentraft_ray._serving.addresses import publish
 from tests.docs.pages import DOCS, expected_output, output_of, program_of
+from tests.serving.test_served_models import model
 from tests.unequal_cluster import unequal_cluster, until
-from tests.verifier.vllm.test_served_models import model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 

@@ -8,8 +8,8 @@ from typing import Literal
 import pytest
 
 from agentraft_ray import Step, Task, llm, wrap
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._server import local_engines
 from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.vllm

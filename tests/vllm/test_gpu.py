@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from agentraft_ray.verifier.vllm._served_model import ServedModel
+from agentraft_ray._serving.served_model import ServedModel
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, TEXTS, assert_same, needs_gpu
 

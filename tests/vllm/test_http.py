@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._serving.vllm.command import BASE_MODEL
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import JudgeSources
-from agentraft_ray.verifier.vllm._command import BASE_MODEL
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, case
 from tests.vllm.server import serving

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from agentraft_ray import Budget, Cost, ErrorType, Pipeline, Step, Task, TieredVerifier, wrap
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._server import local_engines
 from tests.fake_vllm import alive
 from tests.vllm import models
 from tests.vllm.conftest import SMALL, TEXTS, assert_same, case, until

@@ -12,7 +12,7 @@ import peft
 import pytest
 import transformers
 
-from agentraft_ray.verifier._addresses import publish
+from agentraft_ray._serving.addresses import publish
 from benchmarks.environments import ROOT
 from tests.ray_head import RAY
 from tests.unequal_cluster import unequal_cluster, until

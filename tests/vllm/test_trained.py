@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.evaluation._training import train as training
 from agentraft_ray.evaluation._training.dataset import read_outputs
 from agentraft_ray.taxonomy import score_of
 from agentraft_ray.verifier import TrainedVerifier, Verifier, VLLMVerifier, read_cases
 from agentraft_ray.verifier.calibration._measurement import verify_cases
-from agentraft_ray.verifier.vllm._server import local_engines
 from tests.evaluation.training.command import verifier_command
 from tests.evaluation.training.tickets import tickets, write_lines
 from tests.ray_head import RAY, ray_head

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Task, wrap
+from agentraft_ray._serving.addresses import publish
+from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.verifier._addresses import publish
-from agentraft_ray.verifier.vllm._served_model import ServedModel
 from tests.unequal_cluster import UnequalCluster, until
 from tests.vllm import models
 from tests.vllm.conftest import SMALL, TEXTS, assert_same

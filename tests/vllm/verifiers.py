@@ -6,8 +6,8 @@ import json
 from collections.abc import Sequence
 
 from agentraft_ray import Pipeline, Step, VerificationResult, Verifier, VerifyInput
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
-from agentraft_ray.verifier.vllm._served_model import ServedModel
+from agentraft_ray._serving.served_model import ServedModel
+from agentraft_ray._serving.settings import EngineSettings, Scores
 
 PIPELINE = Pipeline([Step("write", lambda ctx: f"Some words about {ctx.task.goal}.")])
 

@@ -21,6 +21,7 @@ from langgraph.graph import StateGraph
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 
+from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
@@ -32,7 +33,6 @@ from agentraft_ray.agents._langgraph.hooks import install_hooks
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._options import AgentOptions, OnOutage
-from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard

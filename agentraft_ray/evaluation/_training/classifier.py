@@ -8,20 +8,20 @@ from __future__ import annotations
 import numpy as np
 import transformers
 
-from agentraft_ray._util.terminal import with_progress
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.class_examples import ClassData
-from agentraft_ray.evaluation._training.encoders import fit_layer, mean_vectors, save_encoder
-from agentraft_ray.evaluation._training.job import Stopwatch, Trained, TrainingJob
-from agentraft_ray.verifier.vllm._classifier import (
+from agentraft_ray._serving.encoders.classifier import (
     FOLDS,
     INPUT_VERSION,
     Classifier,
     ClassifierConfig,
     fold_of,
 )
-from agentraft_ray.verifier.vllm._models import context_tokens
-from agentraft_ray.verifier.vllm._tokenizer import Tokenizer
+from agentraft_ray._serving.encoders.tokenizer import Tokenizer
+from agentraft_ray._serving.model_files import context_tokens
+from agentraft_ray._util.terminal import with_progress
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.class_examples import ClassData
+from agentraft_ray.evaluation._training.encoders import fit_layer, mean_vectors, save_encoder
+from agentraft_ray.evaluation._training.job import Stopwatch, Trained, TrainingJob
 
 _INVERSE_PENALTY = 0.002  # scikit-learn's C, for standardized vectors
 

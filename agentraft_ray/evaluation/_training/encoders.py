@@ -15,13 +15,13 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.preprocessing import StandardScaler
 from threadpoolctl import threadpool_limits
 
+from agentraft_ray._serving.encoders.classifier import UNSEEN_BIAS
+from agentraft_ray._serving.encoders.encoder import Encoder
+from agentraft_ray._serving.settings import Mode
 from agentraft_ray._util.batching import MAX_BATCH
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.job import TrainingJob, loading
-from agentraft_ray.verifier._engine_settings import Mode
-from agentraft_ray.verifier.vllm._classifier import UNSEEN_BIAS
-from agentraft_ray.verifier.vllm._encoder import Encoder
 
 _CHECKPOINTS = 10
 _SERVED_TYPES = ("bert", "modernbert", "roberta", "xlm-roberta")  # the encoders of vLLM 0.32

@@ -14,6 +14,7 @@ import torch
 import transformers
 from numpy.typing import NDArray
 
+from agentraft_ray._serving.encoders.tokenizer import Tokenizer
 from agentraft_ray.evaluation._training.dataset import OutputData, folds
 from agentraft_ray.evaluation._training.encoders import Layer, fit_layer, mean_vectors, save_encoder
 from agentraft_ray.evaluation._training.job import (
@@ -24,7 +25,6 @@ from agentraft_ray.evaluation._training.job import (
 )
 from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.vllm._tokenizer import Tokenizer
 
 _FOLDS = 10
 _INVERSE_PENALTY = 0.02  # scikit-learn's C, for standardized vectors

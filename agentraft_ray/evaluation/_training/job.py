@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from agentraft_ray._serving.addresses import ModelVersion
+from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
     LabelledOutput,
 )
 from agentraft_ray.evaluation._training.destination import ModelDestination
-from agentraft_ray.verifier._addresses import ModelVersion
 from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
-from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,8 @@ import torch
 import transformers
 import trl
 
+from agentraft_ray._serving.addresses.folders import manifest_of
+from agentraft_ray._serving.addresses.version import MANIFEST
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import OutputData
@@ -27,8 +29,6 @@ from agentraft_ray.evaluation._training.job import (
     loading,
 )
 from agentraft_ray.taxonomy import MAX_SCORE
-from agentraft_ray.verifier._addresses.folders import manifest_of
-from agentraft_ray.verifier._addresses.version import MANIFEST
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request
 

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from agentraft_ray._serving.addresses import resolve
+from agentraft_ray._serving.model_files import TRAINING_RECORD
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.client._client import Client
@@ -41,8 +43,6 @@ from agentraft_ray.evaluation._training.sources import (
 )
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
 from agentraft_ray.taxonomy import MAX_SCORE
-from agentraft_ray.verifier._addresses import resolve
-from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
 __all__ = ["TrainingResult", "train", "train_verifier"]
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agentraft_ray._serving.settings import EngineOptions, Scaling
 from agentraft_ray._util.exports import exports
-from agentraft_ray.verifier._engine_settings import EngineOptions, Scaling
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier.vllm._trained import TrainedVerifier

@@ -10,6 +10,16 @@ from typing import Any, NamedTuple
 
 from cachetools import LRUCache, cached
 
+from agentraft_ray._serving.encoders.classifier import Classifier, named_values, read_config
+from agentraft_ray._serving.encoders.tokenizer import Tokenizer
+from agentraft_ray._serving.model_files import TRAINING_RECORD, ModelFiles
+from agentraft_ray._serving.served_model import ServedModel
+from agentraft_ray._serving.settings import (
+    ENCODER_MODES,
+    EngineSettings,
+    Input,
+    Scores,
+)
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.classes import class_of
@@ -23,12 +33,6 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.verifier._engine_settings import (
-    ENCODER_MODES,
-    EngineSettings,
-    Input,
-    Scores,
-)
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import PASS, JudgeSources
 from agentraft_ray.verifier._rubric import Rubric
@@ -41,11 +45,7 @@ from agentraft_ray.verifier.base import (
     time_limit_s,
     undecided,
 )
-from agentraft_ray.verifier.vllm._classifier import Classifier, named_values, read_config
-from agentraft_ray.verifier.vllm._models import TRAINING_RECORD, ModelFiles
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
-from agentraft_ray.verifier.vllm._served_model import ServedModel
-from agentraft_ray.verifier.vllm._tokenizer import Tokenizer
 
 __all__ = ["ModelVerifier"]
 

@@ -10,10 +10,11 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from agentraft_ray._serving.encoders.classifier import INPUT_VERSION
+from agentraft_ray._serving.settings import Mode
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import leaves, windows
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import Mode
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
     CLASSES,
@@ -25,7 +26,6 @@ from agentraft_ray.verifier._prompt import (
     letter_prompt,
 )
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
-from agentraft_ray.verifier.vllm._classifier import INPUT_VERSION
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.

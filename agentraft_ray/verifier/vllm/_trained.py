@@ -6,13 +6,13 @@ import asyncio
 import os
 from collections.abc import Sequence
 
+from agentraft_ray._serving.encoders.in_process import score_in_process
+from agentraft_ray._serving.served_model import ServedModel
+from agentraft_ray._serving.settings import ENCODER_MODES, EngineSettings, Input, Scores
 from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings, Input, Scores
-from agentraft_ray.verifier.vllm._in_process import score_in_process
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
-from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 __all__ = ["TrainedVerifier"]
 

@@ -6,12 +6,12 @@ import os
 from typing import Literal, Unpack
 
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
+from agentraft_ray._serving.served_model import ServedModel
+from agentraft_ray._serving.settings import EngineOptions
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.verifier._engine_settings import EngineOptions
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
-from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 __all__ = ["VLLMVerifier"]
 

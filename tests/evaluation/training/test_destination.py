@@ -12,7 +12,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.destination import ModelDestination
 from agentraft_ray.verifier import VLLMVerifier, read_cases
 from tests.evaluation.training.tickets import tickets, write_lines
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 
 @pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.slow)])

@@ -14,11 +14,16 @@ import pytest
 from aiohttp import test_utils, web
 
 from agentraft_ray import File, Step, Task, VerificationResult, wrap
+from agentraft_ray._serving.encoders.classifier import (
+    FOLDS,
+    Classifier,
+    ClassifierConfig,
+    ClassInputs,
+)
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import LabelledCase, TrainedVerifier, VerdictKind, VLLMVerifier
 from agentraft_ray.verifier.base import ask
-from agentraft_ray.verifier.vllm._classifier import FOLDS, Classifier, ClassifierConfig, ClassInputs
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 VOCABULARY = {"[UNK]": 0, "[CLS]": 1, "[SEP]": 2, "invoice": 3, "parcel": 4}
 FLAGS = dict.fromkeys(["single_word", "lstrip", "rstrip", "normalized"], False)

@@ -23,6 +23,8 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
+from agentraft_ray._serving.settings import EngineSettings, Scores
+from agentraft_ray._serving.vllm.client import label_shares
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
@@ -39,10 +41,8 @@ from agentraft_ray.verifier import (
     VLLMVerifier,
     detect,
 )
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._prompt import LABELS, JudgeSources
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.vllm._client import label_shares
 from agentraft_ray.verifier.vllm._prompts import (
     LABEL_SYSTEM,
     LETTERS,
@@ -50,7 +50,7 @@ from agentraft_ray.verifier.vllm._prompts import (
     without_specials,
 )
 from tests.conformance.verifiers import VerifierConformance
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 
 class Scripted:

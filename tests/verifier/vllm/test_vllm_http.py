@@ -19,7 +19,7 @@ from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
 from tests.evaluation.audit.test_error_bound import audited, coordinator_for, under
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 from tests.verifier.vllm.test_vllm import request
 from tests.verifier.vllm.test_vllm import shares as label_shares
 

@@ -149,7 +149,7 @@ async def test_shuffled_inputs_are_saved_only_by_force(
 async def test_doubt_escalates_in_batches_outside_the_event_loop(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from agentraft_ray.verifier.vllm._encoder import Encoder
+    from agentraft_ray._serving.encoders.encoder import Encoder
 
     passes, outputs = [], Encoder.outputs
 

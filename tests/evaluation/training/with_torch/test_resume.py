@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._serving.addresses import resolve
 from agentraft_ray.evaluation import train_verifier
 from agentraft_ray.evaluation._training.destination import Checkpoints
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier._addresses import resolve
 from tests.evaluation.training.tickets import tickets, write_lines
 
 pytestmark = pytest.mark.training

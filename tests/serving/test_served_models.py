@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._serving.model_files import open_model, servable_path
+from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra, VerifierUnavailable
 from agentraft_ray.verifier import Scaling, VLLMVerifier
-from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.vllm._models import open_model, servable_path
 
 LORA = "base_model.model.classifier.lora_A.weight"
 

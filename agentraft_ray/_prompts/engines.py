@@ -9,8 +9,8 @@ from typing import Any, cast
 from agentraft_ray._providers.base import VLLM, ProviderConfig
 from agentraft_ray._providers.options import check_entry
 from agentraft_ray._providers.registry import split_model
+from agentraft_ray._serving.settings import EngineOptions, EngineSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings
 
 
 class SelfHostedModels:
@@ -44,7 +44,7 @@ class SelfHostedModels:
 
     def routed(self, config: ProviderConfig, max_tokens: int | None) -> ProviderConfig:
         """Return the settings of a self-hosted model's requests, with their client."""
-        from agentraft_ray.verifier.vllm._chat import EngineChat  # noqa: PLC0415 - slow import
+        from agentraft_ray._serving.vllm.chat import EngineChat  # noqa: PLC0415 - slow import
 
         model = f"{VLLM}:{config.model}"
         if config.base_url or config.api_key:
@@ -58,7 +58,7 @@ class SelfHostedModels:
         return replace(config, client=EngineChat(settings), max_tokens=max_tokens)
 
     def _open(self, model: str) -> EngineSettings:
-        from agentraft_ray.verifier.vllm._served_model import generator_settings  # noqa: PLC0415
+        from agentraft_ray._serving.served_model import generator_settings  # noqa: PLC0415
 
         if model not in self._opened:
             options = {**self._entries.get(VLLM, {}), **self._entries.get(model, {})}

@@ -14,11 +14,14 @@ from msgspec.structs import replace
 
 from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope, has_fleet
 from agentraft_ray._providers.limited_calls import model_names
-from agentraft_ray._util.extras import describe_missing
-from agentraft_ray.errors import InvalidConfig, MissingExtra
-from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import (
+from agentraft_ray._serving.model_files import (
+    Kind,
+    ModelFiles,
+    context_tokens,
+    label_of,
+    open_model,
+)
+from agentraft_ray._serving.settings import (
     ENCODER_MODES,
     EngineOptions,
     EngineSettings,
@@ -26,23 +29,20 @@ from agentraft_ray.verifier._engine_settings import (
     Scores,
     encode_ray_options,
 )
-from agentraft_ray.verifier._prompt import PASS
-from agentraft_ray.verifier.vllm._client import ServerClient
-from agentraft_ray.verifier.vllm._command import check_server_args
-from agentraft_ray.verifier.vllm._models import (
-    Kind,
-    ModelFiles,
-    context_tokens,
-    label_of,
-    open_model,
-)
-from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
-from agentraft_ray.verifier.vllm._server import (
+from agentraft_ray._serving.vllm.client import ServerClient
+from agentraft_ray._serving.vllm.command import check_server_args
+from agentraft_ray._serving.vllm.server import (
     ask_engines,
     current_engines,
     local_engines,
     probe_inputs,
 )
+from agentraft_ray._util.extras import describe_missing
+from agentraft_ray.errors import InvalidConfig, MissingExtra
+from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._prompt import PASS
+from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
 
 __all__ = ["ServedModel", "generator_settings"]
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import transformers
 
-from agentraft_ray.verifier._engine_settings import Mode
+from agentraft_ray._serving.settings import Mode
 from agentraft_ray.verifier.vllm._prompts import output_start
 
 __all__ = ["Encoder"]

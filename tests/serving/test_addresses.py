@@ -17,14 +17,14 @@ from unittest import mock
 
 import pytest
 
+from agentraft_ray._serving.addresses import publish, resolve
+from agentraft_ray._serving.addresses.stores import open_store
+from agentraft_ray._serving.model_files import adapter_path, servable_path
 from agentraft_ray._util import object_stores
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier._addresses import publish, resolve
-from agentraft_ray.verifier._addresses.stores import open_store
-from agentraft_ray.verifier.vllm._models import adapter_path, servable_path
-from tests.verifier.vllm.test_served_models import adapter, model, weights
+from tests.serving.test_served_models import adapter, model, weights
 
 pytestmark = pytest.mark.slow
 
@@ -171,7 +171,7 @@ def test_killed_download_leaves_nothing_that_loads(folder: Path, s3: str, cache:
     publish(folder, s3)
     program = f"""
 import os
-from agentraft_ray.verifier._addresses import resolve, stores
+from agentraft_ray._serving.addresses import resolve, stores
 stores.manifest_of = lambda *_: os._exit(9)
 resolve({s3!r}).directory()
 """

@@ -7,8 +7,8 @@ import hashlib
 import os
 from pathlib import Path
 
+from agentraft_ray._serving.addresses.version import Manifest, ModelVersion, accessing
 from agentraft_ray._util.locations import open_location
-from agentraft_ray.verifier._addresses.version import Manifest, ModelVersion, accessing
 
 __all__ = ["FolderVersion", "cache_home", "manifest_of", "sha256_of"]
 

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import msgspec
 
-from agentraft_ray._util.locations import Location, open_location
-from agentraft_ray._util.object_stores import ObjectPrefix, remote_url
-from agentraft_ray._util.private_files import private_folder
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._addresses.folders import cache_home, manifest_of
-from agentraft_ray.verifier._addresses.version import (
+from agentraft_ray._serving.addresses.folders import cache_home, manifest_of
+from agentraft_ray._serving.addresses.version import (
     MANIFEST,
     Manifest,
     ModelVersion,
     accessing,
     is_model_file,
 )
+from agentraft_ray._util.locations import Location, open_location
+from agentraft_ray._util.object_stores import ObjectPrefix, remote_url
+from agentraft_ray._util.private_files import private_folder
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
     "UNFINISHED",

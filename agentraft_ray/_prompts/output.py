@@ -7,18 +7,18 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from agentraft_ray._providers.base import ReplyFormat
-from agentraft_ray._providers.responses.reasoning import without_reasoning
-from agentraft_ray._values.content import data_of
-from agentraft_ray._values.quoting import quoted
-from agentraft_ray._values.shapes import shape_of_schema
-from agentraft_ray.agents._llm.schemas import (
+from agentraft_ray._prompts.schemas import (
     WRAPPER,
     RequestSchema,
     annotation_of,
     misnamed_keys,
     schema_of,
 )
+from agentraft_ray._providers.base import ReplyFormat
+from agentraft_ray._providers.responses.reasoning import without_reasoning
+from agentraft_ray._values.content import data_of
+from agentraft_ray._values.quoting import quoted
+from agentraft_ray._values.shapes import shape_of_schema
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.verifier.schema import SchemaVerifier
 

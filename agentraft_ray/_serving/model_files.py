@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from agentraft_ray._util.throttled_log import warn_once
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._addresses import ModelVersion, is_hub_id, local_directory, resolve
-from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
-from agentraft_ray.verifier._prompt import LABELS, PASS
-from agentraft_ray.verifier.vllm._classifier import (
+from agentraft_ray._serving.addresses import ModelVersion, is_hub_id, local_directory, resolve
+from agentraft_ray._serving.encoders.classifier import (
     CLASSIFIER_CONFIG,
     CLASSIFIER_LAYERS,
     MEAN_POOLING,
 )
+from agentraft_ray._serving.settings import MAX_PROMPT_TOKENS, EngineSettings
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier._prompt import LABELS, PASS
 from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
 
 __all__ = [

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from agentraft_ray._serving.addresses import ModelVersion
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import content_digest
 from agentraft_ray._values.content import files_in, leaves
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline._placeholders import value_of
-from agentraft_ray.verifier._addresses import ModelVersion
 from agentraft_ray.verifier.base import VerifyInput
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from agentraft_ray import (
     llm,
     wrap,
 )
-from agentraft_ray.agents._llm.template import render
+from agentraft_ray._prompts.template import render
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import GroundingVerifier

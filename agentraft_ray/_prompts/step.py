@@ -13,6 +13,17 @@ from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any
 
+from agentraft_ray._prompts.engines import SelfHostedModels
+from agentraft_ray._prompts.inputs import with_decoded_media
+from agentraft_ray._prompts.output import OutputFormat
+from agentraft_ray._prompts.servers import Servers
+from agentraft_ray._prompts.template import (
+    check_attached,
+    check_names,
+    placeholders_of,
+    render,
+    render_system,
+)
 from agentraft_ray._providers import (
     PROVIDERS,
     Completion,
@@ -30,6 +41,7 @@ from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
 from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
+from agentraft_ray._serving.settings import EngineOptions
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
@@ -38,17 +50,6 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
-from agentraft_ray.agents._llm.engines import SelfHostedModels
-from agentraft_ray.agents._llm.output import OutputFormat
-from agentraft_ray.agents._llm.servers import Servers
-from agentraft_ray.agents._llm.template import (
-    check_attached,
-    check_names,
-    placeholders_of,
-    render,
-    render_system,
-)
-from agentraft_ray.agents._prompts import with_decoded_media
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -60,7 +61,6 @@ from agentraft_ray.errors import (
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import ErrorType, FaultKind
-from agentraft_ray.verifier._engine_settings import EngineOptions
 from agentraft_ray.verifier._model_waits import around_model_waits
 
 _Parts = Sequence[str | File]

@@ -15,16 +15,17 @@ from unittest import mock
 import pytest
 
 from agentraft_ray import Limits, RulesVerifier, Step, Task, wrap
+from agentraft_ray._serving.settings import EngineSettings
+from agentraft_ray._serving.vllm import command as _command
+from agentraft_ray._serving.vllm import server as _server
+from agentraft_ray._serving.vllm.server import SupervisedServer, local_engines
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier._engine_settings import EngineSettings
-from agentraft_ray.verifier.vllm import _command, _server
-from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
+from tests.serving.test_served_models import adapter, model, weights
 from tests.verifier.vllm.steps import echo, guarded_step, step_with_a_verified_call
-from tests.verifier.vllm.test_served_models import adapter, model, weights
 from tests.verifier.vllm.test_vllm import request
 
 
@@ -96,7 +97,7 @@ async def test_slow_server_startup_times_out(path: Path) -> None:
 async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
     path: Path, place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.verifier._engine_settings._RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr("agentraft_ray._serving.settings._RETRY_AFTER_S", 0.01)
     (path / "loading").touch()
     verifier, _ = served(path)
     step = {
@@ -170,7 +171,7 @@ async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPat
 async def test_server_ends_when_its_owner_is_killed(path: Path) -> None:
     program = f"""
 import os, time
-from agentraft_ray.verifier.vllm._server import SupervisedServer, EngineSettings
+from agentraft_ray._serving.vllm.server import SupervisedServer, EngineSettings
 server = SupervisedServer(EngineSettings(model={str(path)!r}, command={COMMAND!r}))
 while not server.state.engine:
     time.sleep(0.01)

@@ -15,13 +15,14 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, Limits, Price, Step, StepContext, Task, Vote, llm, wrap
+from agentraft_ray._serving.vllm import chat as _chat
+from agentraft_ray._serving.vllm import server as _server
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, evaluate
 from agentraft_ray.verifier import LLMVerifier, Scaling, VLLMVerifier
-from agentraft_ray.verifier.vllm import _chat, _server
-from tests.actors.test_vllm_server import until
 from tests.fake_vllm import COMMAND, events, servers
-from tests.verifier.vllm.test_served_models import adapter, model, weights
+from tests.serving.test_served_models import adapter, model, weights
+from tests.serving.test_vllm_server import until
 from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.slow

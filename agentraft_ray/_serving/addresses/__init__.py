@@ -19,17 +19,17 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from agentraft_ray._util.object_stores import remote_url
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._addresses.folders import FolderVersion
-from agentraft_ray.verifier._addresses.hub import is_hub_id, resolve_on_hub
-from agentraft_ray.verifier._addresses.stores import (
+from agentraft_ray._serving.addresses.folders import FolderVersion
+from agentraft_ray._serving.addresses.hub import is_hub_id, resolve_on_hub
+from agentraft_ray._serving.addresses.stores import (
     StoredVersion,
     cached_directory,
     check_unused,
     publish,
 )
-from agentraft_ray.verifier._addresses.version import ModelVersion
+from agentraft_ray._serving.addresses.version import ModelVersion
+from agentraft_ray._util.object_stores import remote_url
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["ModelVersion", "check_unused", "is_hub_id", "local_directory", "publish", "resolve"]
 

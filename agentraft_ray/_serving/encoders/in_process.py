@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, cast
 
 from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._serving.model_files import servable_path
+from agentraft_ray._serving.settings import EngineSettings, Input, Scores
 from agentraft_ray._util.batching import Batcher
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
-from agentraft_ray.verifier.vllm._models import servable_path
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm._encoder import Encoder
+    from agentraft_ray._serving.encoders.encoder import Encoder
 
 __all__ = ["score_in_process"]
 
@@ -60,6 +60,6 @@ async def _send(settings: EngineSettings, inputs: list[list[int]]) -> list[tuple
 @functools.lru_cache(maxsize=_MAX_LOADED_MODELS)
 def _load(settings: EngineSettings) -> Encoder:
     require_extra("TrainedVerifier", "encoder")
-    from agentraft_ray.verifier.vllm._encoder import Encoder  # noqa: PLC0415 - it imports PyTorch
+    from agentraft_ray._serving.encoders.encoder import Encoder  # noqa: PLC0415 - it imports PyTorch
 
     return Encoder(servable_path(settings), settings.mode, "cpu")

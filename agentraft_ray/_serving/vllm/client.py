@@ -10,18 +10,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
-from agentraft_ray._util.batching import Batcher
-from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import (
+from agentraft_ray._serving.settings import (
     ENCODER_MODES,
     EngineSettings,
     Input,
     Mode,
     Scores,
 )
+from agentraft_ray._util.batching import Batcher
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
 from agentraft_ray.verifier.vllm._published import FORMS
 

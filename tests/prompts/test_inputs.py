@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import NonRetryableError, StepContext, Task
+from agentraft_ray._prompts.inputs import with_loaded_files
 from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray.agents import File, prompt_of, prompt_parts
-from agentraft_ray.agents._prompts import with_loaded_files
 from tests.documents import form
 
 PDF = b"%PDF-1.4\n\xff\xfe"

@@ -31,6 +31,23 @@ from msgspec.structs import replace
 from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._providers.hooks.exchange import request_counter
+from agentraft_ray._serving.model_files import adapter_path, servable_path
+from agentraft_ray._serving.settings import (
+    ENCODER_MODES,
+    Engines,
+    EngineSettings,
+    Input,
+    Scores,
+    not_ready,
+)
+from agentraft_ray._serving.vllm.client import ServerClient
+from agentraft_ray._serving.vllm.command import (
+    BASE_MODEL,
+    describe,
+    lora_problem,
+    serve_command,
+    serve_environment,
+)
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.outages import outage_of
@@ -40,24 +57,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import (
-    ENCODER_MODES,
-    Engines,
-    EngineSettings,
-    Input,
-    Scores,
-    not_ready,
-)
 from agentraft_ray.verifier._model_waits import around_model_waits
-from agentraft_ray.verifier.vllm._client import ServerClient
-from agentraft_ray.verifier.vllm._command import (
-    BASE_MODEL,
-    describe,
-    lora_problem,
-    serve_command,
-    serve_environment,
-)
-from agentraft_ray.verifier.vllm._models import adapter_path, servable_path
 from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = [
@@ -424,7 +424,7 @@ def _spawn(
     command = [
         sys.executable,
         "-I",
-        str(Path(__file__).with_name("_watchdog.py")),
+        str(Path(__file__).with_name("watchdog.py")),
         str(folder),
         *serve_command(settings, path),
     ]

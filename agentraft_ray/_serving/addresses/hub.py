@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
+from agentraft_ray._serving.addresses.folders import FolderVersion, cache_home, sha256_of
+from agentraft_ray._serving.addresses.version import ModelVersion
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig, MissingExtra
-from agentraft_ray.verifier._addresses.folders import FolderVersion, cache_home, sha256_of
-from agentraft_ray.verifier._addresses.version import ModelVersion
 
 __all__ = ["is_hub_id", "resolve_on_hub"]
 

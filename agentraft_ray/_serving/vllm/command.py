@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
+from agentraft_ray._serving.model_files import is_quantized
+from agentraft_ray._serving.settings import ENCODER_MODES, EngineSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings
-from agentraft_ray.verifier.vllm._models import is_quantized
 
 __all__ = [
     "BASE_MODEL",

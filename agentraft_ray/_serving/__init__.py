@@ -1,0 +1,1 @@
+"""The models that AgentRaft runs: their addresses, settings, servers and clients."""

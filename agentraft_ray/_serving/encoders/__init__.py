@@ -1,0 +1,1 @@
+"""Trained classifiers and heads, which can also run in this process."""

@@ -1,0 +1,1 @@
+"""The vLLM process and its clients. AgentRaft never imports vLLM."""
