@@ -1,1 +1,1 @@
-"""`llm`, a step that sends one prompt to a model."""
+"""`llm`, a step that sends a prompt: its templates, inputs, output formats and retries."""

@@ -58,7 +58,7 @@ class SelfHostedModels:
         return replace(config, client=EngineChat(settings), max_tokens=max_tokens)
 
     def _open(self, model: str) -> EngineSettings:
-        from agentraft_ray._serving.served_model import generator_settings  # noqa: PLC0415
+        from agentraft_ray._serving.options import generator_settings  # noqa: PLC0415
 
         if model not in self._opened:
             options = {**self._entries.get(VLLM, {}), **self._entries.get(model, {})}

@@ -1,6 +1,7 @@
-"""The default agent prompt, built from the task's goal and inputs and the earlier outputs.
+"""The form in which a task's inputs and earlier outputs enter a prompt.
 
-Files and bytes are attached, here and in the templates of `llm`.
+Files and bytes are attached, both in the templates of `llm` and in the default prompt, which lists
+all values after the task's goal.
 """
 
 from __future__ import annotations

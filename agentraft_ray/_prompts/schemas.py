@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
-from agentraft_ray.agents._arguments import Schema, resolved
+from agentraft_ray._values.json_schema import Schema, resolved
 from agentraft_ray.errors import InvalidConfig
 
 WRAPPER = "value"  # Structured output needs an object at the top.

@@ -7,8 +7,8 @@ import math
 import os
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 from agentraft_ray._prompts.engines import SelfHostedModels
 from agentraft_ray._prompts.inputs import with_decoded_media
 from agentraft_ray._prompts.output import OutputFormat
+from agentraft_ray._prompts.retries import correction
 from agentraft_ray._prompts.servers import Servers
 from agentraft_ray._prompts.template import (
     check_attached,
@@ -42,6 +43,7 @@ from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
 from agentraft_ray._serving.settings import EngineOptions
+from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
@@ -50,7 +52,6 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
-from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,
@@ -61,7 +62,6 @@ from agentraft_ray.errors import (
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import ErrorType, FaultKind
-from agentraft_ray.verifier._model_waits import around_model_waits
 
 _Parts = Sequence[str | File]
 
@@ -201,7 +201,7 @@ def llm(
     def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
         # `Step` cannot check a function that other code calls.
         if base_url or api_key or models or options or engine:
-            with as_final_error():
+            with _as_final_error():
                 check_voters(stages or [[str(name)]])
         return config_of(name)
 
@@ -259,6 +259,15 @@ def llm(
         schema_problem=form.schema_problem,
     )
     return declared
+
+
+@contextmanager
+def _as_final_error() -> Iterator[None]:
+    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
+    try:
+        yield
+    except InvalidConfig as error:
+        raise NonRetryableError(str(error)) from None
 
 
 def _untimed_model_waits(ctx: StepContext) -> AbstractContextManager[None]:

@@ -3,33 +3,28 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-from agentraft_ray._serving.addresses import ModelVersion, is_hub_id, local_directory, resolve
+from agentraft_ray._serving.addresses import ModelVersion, local_directory, resolve
 from agentraft_ray._serving.encoders.classifier import (
     CLASSIFIER_CONFIG,
     CLASSIFIER_LAYERS,
     MEAN_POOLING,
 )
-from agentraft_ray._serving.settings import MAX_PROMPT_TOKENS, EngineSettings
+from agentraft_ray._serving.settings import MAX_PROMPT_TOKENS, EngineSettings, Mode
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._prompt import LABELS, PASS
-from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
 
 __all__ = [
+    "ADAPTER_CONFIG",
     "TRAINING_RECORD",
     "Adapter",
-    "Kind",
     "ModelFiles",
     "adapter_path",
     "context_tokens",
     "is_quantized",
-    "label_of",
     "open_model",
     "servable_path",
 ]
@@ -38,17 +33,13 @@ TRAINING_RECORD = "training.json"
 
 _MAX_HEADER_BYTES = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
-_PASSES = {PASS, "NONE", "OK"}
-_ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _ROBERTA_TYPES = ("roberta", "xlm-roberta", "camembert")
 _LORA_WEIGHT = re.compile(r"base_model\.model\.(.+)\.lora_(?:[AB]\.weight|embedding_[AB])")
 # Besides LoRA matrices, vLLM loads only a decoder's classification head.
 _OTHER_WEIGHTS = (".score.weight", ".base_layer.weight")
 _UNSUPPORTED_LORA = ("use_dora", "alora_invocation_tokens", "lora_bias", "trainable_token_indices")
-
-Kind = Literal["classify", "embed", "generate", "head"]
-"""An error classifier, the encoder of a trained classifier, an instruct model or a trained head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +59,12 @@ class ModelFiles:
         name: The name of the model or adapter in verdicts.
         digest: The digest of `model`'s files, or "" if only a remote server has them.
         kind: The kind of model.
-        labels: The label of each output of the model.
+        labels: For a model with a classification head, the name of each of its outputs.
         max_prompt_tokens: The default limit on the length of a prompt.
         separator: For a head, the text that joins the sources and the output.
         trained_prompt: For a model of ``agentraft verifier train``, the version of its prompt.
         adapter: The adapter, if any.
         base: The files of `model`, or None if only a remote server has them.
-        form: The prompt format of a known third-party judge, or None.
         pass_threshold: The threshold that training has chosen, or None.
         forced: The reason why a model that was saved by force has failed the gate, or "".
         vector_size: For the encoder of a classifier, the length of its mean vector.
@@ -83,14 +73,13 @@ class ModelFiles:
     model: str
     name: str
     digest: str
-    kind: Kind
+    kind: Mode
     labels: tuple[str, ...]
     max_prompt_tokens: int
     separator: str = ""
     trained_prompt: str = ""
     adapter: Adapter | None = None
     base: ModelVersion | None = None
-    form: JudgeForm | None = None
     pass_threshold: float | None = None
     forced: str = ""
     vector_size: int = 0
@@ -101,37 +90,20 @@ class ModelFiles:
         return self.adapter.version if self.adapter else self.base
 
 
-def open_model(
-    model: str | os.PathLike[str], kind: Kind | None, revision: str = "", *, is_remote: bool = False
-) -> ModelFiles:
+def open_model(source: ModelVersion, kind: Mode | None) -> ModelFiles:
     """Validate a model or a LoRA adapter in Hugging Face's format.
 
     Args:
-        model: A folder, a Hugging Face id, or the URL of an object store.
+        source: The files at the model's address.
         kind: The required kind of model, or None for the kind that its files describe.
-        revision: The revision of a model from the hub.
-        is_remote: Whether another machine serves the model. A hub ID then needs no local files.
 
     Raises:
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
-    name = os.fspath(model)
-    if is_remote and is_hub_id(name):
-        title = f"{name}@{revision}" if revision else name
-        form = form_of(name)
-        kind = "generate" if form else kind or "classify"
-        return ModelFiles(name, title, "", kind, LABELS, MAX_PROMPT_TOKENS, form=form)
-    return _validated(name, resolve(name, revision), kind)
-
-
-def _validated(name: str, source: ModelVersion, kind: Kind | None) -> ModelFiles:
-    form = _published_form(name, source)
-    kind = "generate" if form else kind
-    files = _adapted(source, kind) if _ADAPTER_CONFIG in source else _plain(source, kind)
+    files = _adapted(source, kind) if ADAPTER_CONFIG in source else _plain(source, kind)
     record = source.json(TRAINING_RECORD) if TRAINING_RECORD in source else {}
     return replace(
         files,
-        form=form,
         max_prompt_tokens=record.get("max_prompt_tokens", files.max_prompt_tokens),
         trained_prompt=record.get("prompt", ""),
         pass_threshold=record.get("pass_threshold"),
@@ -139,23 +111,23 @@ def _validated(name: str, source: ModelVersion, kind: Kind | None) -> ModelFiles
     )
 
 
-def _adapted(source: ModelVersion, kind: Kind | None) -> ModelFiles:
-    config = source.json(_ADAPTER_CONFIG)
+def _adapted(source: ModelVersion, kind: Mode | None) -> ModelFiles:
+    config = source.json(ADAPTER_CONFIG)
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:
         raise InvalidConfig(
             f"{source} must be a LoRA adapter that names its base model. Check peft_type and "
-            f"base_model_name_or_path in {_ADAPTER_CONFIG}."
+            f"base_model_name_or_path in {ADAPTER_CONFIG}."
         )
     if _ADAPTER_WEIGHTS not in source:
         raise InvalidConfig(f"{source} must contain {_ADAPTER_WEIGHTS}. Copy the adapter again.")
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
     try:
         base_source = _resolve_base(base, config.get("revision") or "")
-        files = _validated(base, base_source, kind)
+        files = open_model(base_source, kind)
     except InvalidConfig as error:
         raise InvalidConfig(
-            f"The adapter needs the base_model_name_or_path in {source}/{_ADAPTER_CONFIG}: {error}"
+            f"The adapter needs the base_model_name_or_path in {source}/{ADAPTER_CONFIG}: {error}"
         ) from None
     if flaw := _adapter_flaw(source, config, base_source):
         raise InvalidConfig(
@@ -174,7 +146,7 @@ def _adapted(source: ModelVersion, kind: Kind | None) -> ModelFiles:
 
 def _resolve_base(address: str, revision: str) -> ModelVersion:
     source = resolve(address, revision)
-    if _ADAPTER_CONFIG in source:  # vLLM would apply only one of the two adapters.
+    if ADAPTER_CONFIG in source:  # vLLM would apply only one of the two adapters.
         raise InvalidConfig(
             f"{address} must be a whole model, got an adapter. Merge it with merge_and_unload(), "
             "and save the result in a new folder."
@@ -200,20 +172,6 @@ def _adapter_flaw(source: ModelVersion, config: dict[str, Any], base: ModelVersi
     return "" if any(map(_LORA_WEIGHT.fullmatch, names)) else "it has no LoRA matrices"
 
 
-def _published_form(given: str, source: ModelVersion) -> JudgeForm | None:
-    """Return the prompt format of a published judge, by its id, folder name or configuration."""
-    if TRAINING_RECORD in source:
-        return None
-    config = source.json(_ADAPTER_CONFIG if _ADAPTER_CONFIG in source else "config.json")
-    origin = Path(config.get("base_model_name_or_path") or config.get("_name_or_path") or "")
-    # In the Hugging Face cache, a model's folder is named after its commit.
-    names = [
-        folder.parents[1].name if folder.parent.name == "snapshots" else folder.name
-        for folder in (Path(given).absolute(), Path(source.address), origin)
-    ]
-    return form_of(" ".join(names))
-
-
 def servable_path(settings: EngineSettings) -> str:
     """Return the directory of the model on this machine, after downloading it if necessary.
 
@@ -235,15 +193,6 @@ def is_quantized(path: str) -> bool:
     return bool(resolve(path).json("config.json").get("quantization_config"))
 
 
-def label_of(name: str) -> str:
-    """Convert a classifier's label name to AgentRaft's label.
-
-    >>> label_of("ok"), label_of("format")
-    ('PASS', 'FORMAT')
-    """
-    return PASS if name.upper() in _PASSES else name.upper()
-
-
 def _classifier(source: ModelVersion, config: dict[str, Any]) -> ModelFiles:
     for name in (CLASSIFIER_LAYERS, TRAINING_RECORD, "tokenizer.json", *MEAN_POOLING):
         source.read(name)
@@ -261,7 +210,7 @@ def _classifier(source: ModelVersion, config: dict[str, Any]) -> ModelFiles:
     )
 
 
-def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
+def _plain(source: ModelVersion, kind: Mode | None) -> ModelFiles:
     config = source.json("config.json")
     if CLASSIFIER_CONFIG in source and kind != "generate":
         return _classifier(source, config)
@@ -286,8 +235,7 @@ def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
         raise InvalidConfig(
             f"{source} has no chat template. Generating text requires an instruct model."
         )
-    labels = LABELS if kind == "generate" else _head_labels(source, config)
-    labels = _error_labels(source, labels) if kind in ("classify", "head") else labels
+    labels = () if kind == "generate" else _head_labels(source, config)
     shapes = [shape for file in source.weights for shape in _shapes(source, file).values()]
     if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
         raise InvalidConfig(
@@ -351,21 +299,6 @@ def _head_labels(source: ModelVersion, config: dict[str, Any]) -> tuple[str, ...
         raise InvalidConfig(
             f"id2label in the config.json of {source} must map integers to labels, got {labels!r}."
         ) from None
-
-
-def _error_labels(model: ModelVersion, named: tuple[str, ...]) -> tuple[str, ...]:
-    found = tuple(map(label_of, named))
-    if (
-        len(set(found)) != len(found)
-        or PASS not in found
-        or len(found) < 2
-        or not set(found) <= set(LABELS)
-    ):
-        raise InvalidConfig(
-            f"The labels of {model} must be {PASS} and error types ({', '.join(LABELS[1:])}), got "
-            f"{', '.join(named) or 'none'}. Correct id2label in its config.json."
-        )
-    return found
 
 
 def _chat_template(source: ModelVersion) -> str:

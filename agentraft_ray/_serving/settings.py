@@ -1,4 +1,4 @@
-"""The settings of a managed vLLM server, and the interface that verifiers use to reach it."""
+"""The settings of a managed vLLM server, and the interface through which it is reached."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ __all__ = [
     "EngineSettings",
     "Engines",
     "Input",
+    "LabelRequest",
     "Mode",
     "Scaling",
     "Scores",
@@ -34,9 +35,6 @@ Mode = Literal["classify", "embed", "generate", "head"]
 
 ENCODER_MODES = ("embed", "head")
 """The modes of trained classifiers and heads."""
-
-Input = str | list[int]
-"""A text, or its token ids in `ENCODER_MODES`."""
 
 MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
@@ -52,6 +50,24 @@ _RAY_OPTIONS = (
     "resources",
     "runtime_env",
 )
+
+
+class LabelRequest(msgspec.Struct, frozen=True):
+    """A finished Chat Completions request, whose reply is one of several labels.
+
+    Attributes:
+        body_json: The request, without the model's name and the sampling options.
+        labels: The possible answers. A label in lower case matches any case.
+        after: The text that precedes the answer, or None if the reply is a single token.
+    """
+
+    body_json: str
+    labels: tuple[str, ...]
+    after: str | None = None
+
+
+Input = str | list[int] | LabelRequest
+"""A text in mode "classify", token ids in `ENCODER_MODES`, or a request in mode "generate"."""
 
 
 class Scaling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -114,7 +130,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         mode: "classify" for texts, "generate" for an instruct model, "embed" for the mean vector of
             a classifier's encoder, or "head" for a token classifier whose logits are averaged over
             the output.
-        form: The name of a published judge's prompt format, or "".
+        form: The name of the only prompt format that the model accepts, or "".
         revision: The branch, tag or commit of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
             accepts any.
@@ -143,7 +159,8 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         scaling: See `Scaling`. Ignored without a cluster.
         context_tokens: The server's context, if it exceeds the `max_prompt_tokens` with which a
             judge was trained. Otherwise 0.
-        is_generator: Whether the model serves an `llm` step, and so need not work as a judge.
+        probe: In mode "generate", a request whose labels a working model can score, or None if the
+            model only has to generate text.
     """
 
     model: str
@@ -168,7 +185,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     startup_timeout_s: float = 600.0
     scaling: Scaling = Scaling()
     context_tokens: int = 0
-    is_generator: bool = False
+    probe: LabelRequest | None = None
 
     def check(self) -> None:
         """Raise InvalidConfig if a value is out of range."""
@@ -184,6 +201,11 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
                 f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got "
                 f"{self.max_prompt_tokens}."
             )
+
+    @property
+    def is_generator(self) -> bool:
+        """Whether the model only has to generate text."""
+        return self.mode == "generate" and self.probe is None
 
     @property
     def whole_gpus(self) -> int:
@@ -220,7 +242,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             scaling=Scaling(),
             max_prompt_tokens=self.context_tokens or self.max_prompt_tokens,
             context_tokens=0,
-            is_generator=False,
+            probe=self.probe if self.form else None,
         )
 
     @property

@@ -18,12 +18,14 @@ from pydantic import PydanticUserError, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._prompts.inputs import with_loaded_files
+from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.content import files_in, texts_in
 from agentraft_ray._values.file import File
+from agentraft_ray._values.json_schema import Schema
 from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import spelled_like
@@ -32,7 +34,7 @@ from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
-from agentraft_ray.agents._arguments import Schema, by_name, normalized
+from agentraft_ray.agents._arguments import by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
@@ -40,7 +42,6 @@ from agentraft_ray.agents._recorded.prompts import RecordedPrompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
 from agentraft_ray.agents._recorded.step import recorded
 from agentraft_ray.agents._results import ResultCodec, shown_part
-from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.errors import (
     ActionBlocked,
     EffectRepeated,

@@ -12,9 +12,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "by_name", "normalized", "resolved"]
+from agentraft_ray._values.json_schema import Schema, resolved
 
-Schema = Mapping[str, Any]
+__all__ = ["by_name", "normalized"]
 
 _MAX_DEPTH = 64
 _TYPES = {
@@ -57,14 +57,6 @@ def normalized(arguments: Any, schema: Schema) -> Any:
     Ambiguous values are left unchanged.
     """
     return _value(arguments, schema, schema, 0)
-
-
-def resolved(reference: str, root: Schema) -> object:
-    """Return the part of `root` that a reference names, or None."""
-    found: object = root if reference.partition("/")[0] == "#" else None
-    for name in reference.split("/")[1:]:
-        found = found.get(name) if isinstance(found, Mapping) else None
-    return found
 
 
 def _value(value: Any, declared: Any, root: Schema, depth: int) -> Any:

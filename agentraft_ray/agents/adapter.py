@@ -4,24 +4,17 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray._providers.prices import load_catalogue
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.journal.scopes import agent_step
-from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
-from agentraft_ray.taxonomy import REJECTION_NOTICE
 
 __all__ = [
-    "as_final_error",
-    "correction",
     "current_step",
-    "describe_rejection",
     "model_settings_of",
     "step_function",
 ]
@@ -64,29 +57,6 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
             "await its calls."
         )
     return step
-
-
-@contextmanager
-def as_final_error() -> Iterator[None]:
-    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
-    try:
-        yield
-    except InvalidConfig as error:
-        raise NonRetryableError(str(error)) from None
-
-
-def correction(ctx: StepContext) -> str | None:
-    """Return feedback for the agent on the step's latest rejected output, or None.
-
-    Later attempts that end in an error or a timeout do not change this feedback.
-    """
-    feedback = None if ctx.host is None else journal_of(ctx).feedback
-    return None if feedback is None else describe_rejection(feedback[1])
-
-
-def describe_rejection(hint: str) -> str:
-    """Return the message that tells an agent its answer was rejected, followed by `hint`."""
-    return f"{REJECTION_NOTICE} Do better this time: {hint}"
 
 
 class _Unpicklable:

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
 from dataclasses import replace
 
 from agentraft_ray._serving.settings import is_not_ready
+from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
-__all__ = ["around_model_waits", "ask_when_ready"]
+__all__ = ["ask_when_ready"]
 
 _TIMEOUT_S = 900.0
-
-around_model_waits: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
-    "agentraft_model_waits", default=nullcontext
-)
-"""The context in which a request waits for a self-hosted model. A step stops its clock there."""
 
 
 async def ask_when_ready(

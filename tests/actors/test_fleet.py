@@ -144,6 +144,8 @@ def test_share_cannot_span_two_gpus(
 
 def test_setting_that_prevents_a_shared_server_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_model_starts, "_gpu_limits", lambda: (1, 1))
-    generator = EngineSettings(model="m", max_prompt_tokens=1_024, is_generator=True)
+    generator = EngineSettings(model="m", max_prompt_tokens=1_024, mode="generate")
     with pytest.raises(InvalidConfig, match=r"of m, give its users the same max_prompt_tokens\."):
-        _model_starts.check_fit([generator, EngineSettings(model="m", adapter="judge")])
+        _model_starts.check_fit(
+            [generator, EngineSettings(model="m", mode="generate", adapter="judge")]
+        )

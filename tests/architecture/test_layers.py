@@ -31,6 +31,7 @@ _LEAVES = frozenset({"errors", "limits", "pipeline", "taxonomy", "trace", "util"
 _COMPONENTS = _LEAVES | {
     "protocol",
     "providers",
+    "serving",
     "verifier",
     "guard",
     "checkpoint",
@@ -56,7 +57,8 @@ LAYERS: dict[str, frozenset[str]] = {
     "keys": _LEAVES,
     "protocol": _LEAVES,
     "providers": _LEAVES,
-    "verifier": _LEAVES | {"providers"},
+    "serving": _LEAVES | {"providers"},
+    "verifier": _LEAVES | {"providers", "serving"},
     "archive": frozenset({"checkpoint"}),
     "checkpoint": _LEAVES | {"protocol", "events"},
     "guard": _LEAVES | {"providers", "verifier"},
@@ -73,13 +75,14 @@ LAYERS: dict[str, frozenset[str]] = {
     "coordinator": _TOP | {"client"},
     "__init__": _TOP | {"client", "coordinator"},
     "testing": _TOP | {"coordinator", "__init__", "agents"},
-    "agents": _COMPONENTS | {"log", "worker"},
+    "prompts": _COMPONENTS | {"log", "worker"},
+    "agents": _COMPONENTS | {"log", "worker", "prompts"},
     "evaluation": _TOP | {"coordinator", "__init__", "client", "cluster"},
     "actors": _TOP | {"coordinator", "__init__"},
     "cluster": _TOP | {"coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
     "cli": _TOP
-    | {"agents"}
+    | {"prompts"}
     | {"coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
 }
@@ -337,6 +340,28 @@ def test_imports_respect_layer_order() -> None:
         if here != there and there not in LAYERS[here]:
             wrong.append(str(imported))
     assert wrong == []
+
+
+@pytest.mark.parametrize(
+    ("folder", "forbidden"),
+    [("_serving", "verifier|_prompts|agents"), ("_prompts", "agents"), ("_providers", "_serving")],
+)
+def test_folder_does_not_name_its_users(folder: str, forbidden: str) -> None:
+    # Unlike the order of layers, this also covers imports for annotations and by name.
+    named = re.compile(rf"agentraft_ray\.({forbidden})\b")
+    files = (PACKAGE / folder).rglob("*.py")
+    assert [str(file) for file in files if named.search(file.read_text())] == []
+
+
+def test_generator_loads_no_verifier() -> None:
+    script = (
+        "import sys, agentraft_ray._serving.options, agentraft_ray._serving.vllm.chat\n"
+        "print([name for name in sys.modules if name.startswith('agentraft_ray.verifier')])"
+    )
+    found = subprocess.run(
+        [sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    assert found.stdout.strip() == "[]"
 
 
 def test_layers_have_no_cycle() -> None:

@@ -25,7 +25,13 @@ from tests.serving.test_served_models import adapter, model, weights
 from tests.serving.test_vllm_server import until
 from tests.verifier.vllm.test_vllm import request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fast_polling")]
+
+
+@pytest.fixture(autouse=True)
+def no_hosted_judge(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
+
 
 TASK = Task("", {"text": "I live in Oslo."})
 OSLO = '{"city": "Oslo"}'

@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._serving.model_files import open_model, servable_path
+from agentraft_ray._serving.model_files import servable_path
 from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra, VerifierUnavailable
 from agentraft_ray.verifier import Scaling, VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
+from agentraft_ray.verifier.vllm._judge import open_judge
 
 LORA = "base_model.model.classifier.lora_A.weight"
 
@@ -56,13 +57,13 @@ def adapter(directory: Path, base: Path, tensor: str = LORA, **config: Any) -> P
 
 def test_model_digest_depends_on_files_not_location(tmp_path: Path) -> None:
     first, second = (
-        open_model(model(tmp_path / "a" / "judge"), "classify"),
-        open_model(model(tmp_path / "b" / "judge"), "classify"),
+        open_judge(model(tmp_path / "a" / "judge"), "classify").files,
+        open_judge(model(tmp_path / "b" / "judge"), "classify").files,
     )
     assert (first.name, first.labels, first.max_prompt_tokens) == ("judge", LABELS, 384)
     assert first.digest == second.digest
     (tmp_path / "b" / "judge" / "model.safetensors").write_bytes(weights(3))
-    assert open_model(tmp_path / "b" / "judge", "classify").digest != first.digest
+    assert open_judge(tmp_path / "b" / "judge", "classify").files.digest != first.digest
 
 
 @pytest.mark.parametrize(
@@ -128,23 +129,23 @@ def test_sharded_model_needs_all_shards(tmp_path: Path) -> None:
         json.dumps({"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}})
     )
     with pytest.raises(InvalidConfig, match=r"missing weight files: model-2\.safetensors"):
-        open_model(path, "classify")
+        open_judge(path, "classify")
     (path / "model-2.safetensors").write_bytes(weights())
-    assert open_model(path, "classify").digest
+    assert open_judge(path, "classify").files.digest
 
 
 def test_generate_mode_requires_instruct_model(tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match="generates text.*Use mode='classify'"):
-        open_model(model(tmp_path / "judge"), "generate")
+        open_judge(model(tmp_path / "judge"), "generate")
     path = model(tmp_path / "base", architectures=["LlamaForCausalLM"])
     with pytest.raises(InvalidConfig, match="no chat template"):
-        open_model(path, "generate")
+        open_judge(path, "generate")
     (path / "chat_template.jinja").write_text("{{ messages }}")
-    assert open_model(path, "generate").labels == LABELS
+    assert open_judge(path, "generate").labels == LABELS
 
 
 def test_classifier_may_use_reordered_subset_of_labels(tmp_path: Path) -> None:
-    found = open_model(
+    found = open_judge(
         model(tmp_path / "judge", id2label={"0": "hallucination", "1": "none"}), "classify"
     )
     assert found.labels == ("HALLUCINATION", "PASS")
@@ -173,17 +174,17 @@ def test_downloaded_hub_model_needs_no_hub(
     there = hub()
     assert (
         VLLMVerifier("owner/name").name
-        == f"vllm:owner/name@{open_model(there, 'classify').digest[:12]}"
+        == f"vllm:owner/name@{open_judge(there, 'classify').files.digest[:12]}"
     )
     with pytest.raises(MissingExtra):
         VLLMVerifier("owner/name", revision="v2")
     hub("v2", id2label={"0": "hallucination", "1": "none"})
-    assert open_model("owner/name", "classify", "v2").labels == ("HALLUCINATION", "PASS")
+    assert open_judge("owner/name", "classify", "v2").labels == ("HALLUCINATION", "PASS")
     (there / "model.safetensors").unlink()
     with pytest.raises(MissingExtra):
         VLLMVerifier("owner/name")
     with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
-        open_model("/nowhere/at/all", "classify")
+        open_judge("/nowhere/at/all", "classify")
 
 
 def test_engine_serves_hub_model_from_local_cache(hub: Callable[..., Path]) -> None:
@@ -214,7 +215,7 @@ def test_max_prompt_tokens_comes_from_model_config(tmp_path: Path) -> None:
     def max_prompt_tokens(**config: Any) -> int:
         path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"], **config)
         (path / "chat_template.jinja").write_text("{{ messages }}")
-        return open_model(path, "generate").max_prompt_tokens
+        return open_judge(path, "generate").files.max_prompt_tokens
 
     assert max_prompt_tokens(max_position_embeddings=2_048) == 2_048
     assert max_prompt_tokens(max_position_embeddings=131_072) == 8_192

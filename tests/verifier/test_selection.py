@@ -37,7 +37,7 @@ PROMPTERS = {
     "classifier": Prompter("classify", 512),
     "head": Prompter("head", 512, "[SEP]"),
     "instruct": Prompter("generate", 2_048),
-    **{name: Prompter("generate", 2_048, form=form) for name, form in FORMS.items()},
+    **{form.name: Prompter("generate", 2_048, form=form) for form in FORMS},
 }
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task
-from agentraft_ray.agents.adapter import describe_rejection
+from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import GroundingVerifier, LLMVerifier, VerificationResult, VerifyInput

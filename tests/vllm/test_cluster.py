@@ -18,7 +18,6 @@ from ray.serve.context import _get_global_client
 
 from agentraft_ray import Limits, RunResult, Task, Verifier, wrap
 from agentraft_ray._cli.cluster import status as status_command
-from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMVerifier
 from benchmarks.harness.runs import map_blocking
@@ -27,7 +26,7 @@ from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, SMALL, TEXTS, assert_same, command_line, until
-from tests.vllm.verifiers import PIPELINE, TextScores
+from tests.vllm.verifiers import PIPELINE, TextScores, served_classifier
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 
@@ -87,9 +86,7 @@ def test_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> Non
     for path, scaling in ((models.encoder(), KEPT), (models.encoder(1), FROM_ZERO)):
         result = wrap(
             PIPELINE,
-            verifier=TextScores(
-                ServedModel(path, "classify", {**SHARE, "scaling": scaling}), TEXTS
-            ),
+            verifier=TextScores(served_classifier(path, {**SHARE, "scaling": scaling}), TEXTS),
             cluster=cluster,
         ).run_sync(Task("the sea"))
         assert result.success, result.error
@@ -155,6 +152,6 @@ def test_killed_replica_loses_no_verdict_and_leaves_no_process(cluster: Cluster)
 
 
 def test_idle_model_has_scaled_back_to_zero(cluster: Cluster) -> None:
-    classifier = ServedModel(models.encoder(1), "classify", {**SHARE, "scaling": FROM_ZERO})
+    classifier = served_classifier(models.encoder(1), {**SHARE, "scaling": FROM_ZERO})
     wrap(PIPELINE, verifier=TextScores(classifier, TEXTS), cluster=cluster)
     until(lambda: not servers(models.encoder(1)) and ray.available_resources()["GPU"] > 0.59)

@@ -6,18 +6,16 @@ import asyncio
 
 import pytest
 
-from agentraft_ray._serving.served_model import ServedModel
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, TEXTS, assert_same, needs_gpu
+from tests.vllm.verifiers import served_classifier
 
 pytestmark = [pytest.mark.vllm, pytest.mark.gpu, needs_gpu]
 
 
 async def test_two_models_share_a_gpu() -> None:
     paths = [models.encoder(), models.encoder(1)]
-    classifiers = [
-        ServedModel(path, "classify", {"dtype": "float32", "gpus": 0.5}) for path in paths
-    ]
+    classifiers = [served_classifier(path, {"dtype": "float32", "gpus": 0.5}) for path in paths]
     try:
         found = await asyncio.gather(
             *(classifier.score(TEXTS, DEADLINE_S) for classifier in classifiers)

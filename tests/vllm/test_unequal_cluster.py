@@ -9,12 +9,11 @@ import pytest
 
 from agentraft_ray import Task, wrap
 from agentraft_ray._serving.addresses import publish
-from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray.cluster import Cluster
 from tests.unequal_cluster import UnequalCluster, until
 from tests.vllm import models
 from tests.vllm.conftest import SMALL, TEXTS, assert_same
-from tests.vllm.verifiers import PIPELINE, TextScores
+from tests.vllm.verifiers import PIPELINE, TextScores, served_classifier
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 
@@ -25,7 +24,7 @@ def test_batch_survives_the_loss_of_its_gpu_node(unequal: UnequalCluster) -> Non
     address = unequal.address("encoder")
     publish(models.encoder(), address)
     expected = models.reference_scores(models.encoder(), [(text,) for text in TEXTS])
-    verifier = TextScores(ServedModel(address, "classify", SMALL), TEXTS)
+    verifier = TextScores(served_classifier(address, SMALL), TEXTS)
     with Cluster.launch(workers=1, group_idle_s=20) as cluster, ThreadPoolExecutor() as threads:
         coordinator = wrap(PIPELINE, verifier=verifier, cluster=cluster)
         rows = [{"goal": f"sea {number}"} for number in range(ROWS)]

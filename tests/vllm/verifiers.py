@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from pathlib import Path
 
 from agentraft_ray import Pipeline, Step, VerificationResult, Verifier, VerifyInput
+from agentraft_ray._serving.addresses import resolve
+from agentraft_ray._serving.model_files import open_model
+from agentraft_ray._serving.options import engine_settings
 from agentraft_ray._serving.served_model import ServedModel
-from agentraft_ray._serving.settings import EngineSettings, Scores
+from agentraft_ray._serving.settings import EngineOptions, EngineSettings, Scores
 
 PIPELINE = Pipeline([Step("write", lambda ctx: f"Some words about {ctx.task.goal}.")])
+
+
+def served_classifier(address: str | Path, options: EngineOptions) -> ServedModel:
+    files = open_model(resolve(address), "classify")
+    return ServedModel(files, engine_settings(files, options))
 
 
 class TextScores(Verifier):

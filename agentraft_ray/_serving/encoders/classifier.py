@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,12 +17,8 @@ import msgspec
 
 from agentraft_ray._serving.addresses import ModelVersion
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import content_digest
 from agentraft_ray._values.content import files_in, leaves
-from agentraft_ray.errors import NonRetryableError
-from agentraft_ray.pipeline._placeholders import value_of
-from agentraft_ray.verifier.base import VerifyInput
 
 if TYPE_CHECKING:
     import numpy as np
@@ -41,7 +36,6 @@ __all__ = [
     "ClassifierConfig",
     "Doubt",
     "fold_of",
-    "named_values",
     "read_config",
 ]
 
@@ -74,26 +68,8 @@ def read_config(version: ModelVersion) -> ClassifierConfig:
     return msgspec.convert(version.json(CLASSIFIER_CONFIG), ClassifierConfig)
 
 
-def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
-    """Return the values that exist under these names, which are read like a prompt's placeholders.
-
-    They are plain data, as in the logs that training reads.
-    """
-    outputs = dict(request.history)
-    values = {}
-    for name in names:
-        with suppress(NonRetryableError):
-            value = (
-                request.arguments[name]
-                if name in request.arguments
-                else value_of(name, request.task, outputs)
-            )
-            values[name] = value if type(value) is str else decode_output(encode_output(value))
-    return values
-
-
 class ClassInputs(msgspec.Struct, frozen=True):
-    """The inputs of a classifier. Its methods take a result of `named_values`.
+    """The inputs of a classifier. Its methods take the values by name, as plain data.
 
     Attributes:
         names: The inputs that form the text, in order.

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 import transformers
 
+from agentraft_ray._serving.encoders.tokenizer import output_start
 from agentraft_ray._serving.settings import Mode
-from agentraft_ray.verifier.vllm._prompts import output_start
 
 __all__ = ["Encoder"]
 

@@ -1,4 +1,4 @@
-"""The engine of `TrainedVerifier`, which runs an encoder in a thread of this process."""
+"""An engine that runs a trained encoder in a thread of this process."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, cast
 
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._serving.model_files import servable_path
+from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray._serving.settings import EngineSettings, Input, Scores
 from agentraft_ray._util.batching import Batcher
-from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.extras import describe_missing, require_extra
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 if TYPE_CHECKING:
     from agentraft_ray._serving.encoders.encoder import Encoder
 
-__all__ = ["score_in_process"]
+__all__ = ["InProcessModel"]
 
 _MAX_LOADED_MODELS = 8
 
@@ -25,7 +27,27 @@ _MAX_LOADED_MODELS = 8
 _thread = ThreadPoolExecutor(1, "agentraft-encoder")
 
 
-async def score_in_process(settings: EngineSettings, inputs: Sequence[Input]) -> Scores:
+class InProcessModel(ServedModel):
+    """A trained head or classifier that needs no server."""
+
+    source = "trained"
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        return ()
+
+    def missing(self, user: str) -> str:
+        return describe_missing(user, "encoder")
+
+    async def _send(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await _score(self.settings, cast("Sequence[list[int]]", inputs))
+        except TimeoutError:
+            message = f"the model was still loading or busy after {timeout_s:.3g} s"
+            return VerifierFault(FaultKind.TIMEOUT, message, self.name)
+
+
+async def _score(settings: EngineSettings, inputs: Sequence[list[int]]) -> Scores:
     """Score token ids, in one batch with those of concurrent verdicts.
 
     Raises:
@@ -38,7 +60,7 @@ async def score_in_process(settings: EngineSettings, inputs: Sequence[Input]) ->
 
     queue = await loop_connections().client(("encoder", settings), create)
     assert isinstance(queue, _Queue)
-    results = await queue.map(cast("Sequence[list[int]]", inputs))
+    results = await queue.map(inputs)
     return Scores([row for row, _ in results], sum(map(len, inputs)), engine=results[0][1])
 
 

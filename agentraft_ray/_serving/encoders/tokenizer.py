@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 
-__all__ = ["Tokenizer"]
+__all__ = ["Tokenizer", "output_start"]
 
 _MAX_CHARS_PER_TOKEN = 100  # The rest of a long document is not tokenized.
 
@@ -39,3 +40,13 @@ class Tokenizer:
         if len(tokens) <= max_tokens:
             return tokens, len(start) < len(text)
         return [*tokens[: max_tokens - 1], tokens[-1]], True
+
+
+def output_start(token_ids: Sequence[int]) -> int:
+    """Return the position of the output in a head's input, which ends with a separator.
+
+    >>> output_start([0, 11, 12, 2, 2, 13, 14, 2])
+    5
+    """
+    separators = (at for at, token in enumerate(token_ids[:-1]) if token == token_ids[-1])
+    return 1 + max(separators, default=0)

@@ -6,14 +6,17 @@ import asyncio
 import importlib
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+from agentraft_ray._serving.encoders.tokenizer import output_start
 from agentraft_ray._serving.settings import (
     ENCODER_MODES,
     EngineSettings,
     Input,
+    LabelRequest,
     Mode,
     Scores,
 )
@@ -22,8 +25,6 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
-from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = ["ServerClient"]
 
@@ -33,7 +34,8 @@ _SAMPLING = {
     "logprobs": True,
     "top_logprobs": 20,  # vLLM's default limit
 }
-_ONE_LETTER = {"max_tokens": 1, "structured_outputs": {"choice": list(LETTERS)}}
+# A further word on the answer's line, before any tag or end token.
+_CONTINUATION = re.compile(r"[^\w\n<\[]*\w")
 _MIN_LABEL_PROBABILITY = 0.9
 _MAX_BODY_BYTES = 16 * 1024 * 1024
 # vLLM closes idle connections after 5 s, and a request on a closing connection fails.
@@ -108,16 +110,18 @@ class ServerClient:
 
         Args:
             model: The server's name for the model or adapter.
-            settings: Their mode and form select the endpoint.
-            inputs: The texts.
+            settings: Their mode selects the endpoint.
+            inputs: The inputs in the form of that mode.
             engine: The value of `Scores.engine`.
         """
         try:
             if settings.mode == "classify":
                 return await self._classify(model, inputs, engine)
             if settings.mode in ENCODER_MODES:
-                return await self._encode(model, settings.mode, inputs, engine)
-            return await self._generate(model, settings, inputs, engine)
+                token_ids = cast("Sequence[list[int]]", inputs)
+                return await self._encode(model, settings.mode, token_ids, engine)
+            requests = cast("Sequence[LabelRequest]", inputs)
+            return await self._generate(model, settings, requests, engine)
         except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
             return self._fault(error)
 
@@ -163,13 +167,9 @@ class ServerClient:
         )
 
     async def _generate(
-        self, model: str, settings: EngineSettings, texts: Sequence[Input], engine: str
+        self, model: str, settings: EngineSettings, requests: Sequence[LabelRequest], engine: str
     ) -> Scores | VerifierFault:
-        form = FORMS.get(settings.form)
-        bodies = (
-            json.loads(text) if form else letter_request(text) | _ONE_LETTER
-            for text in map(str, texts)
-        )
+        bodies = (json.loads(request.body_json) for request in requests)
         responses = await self._post_all(
             "/v1/chat/completions", ({"model": model, **body, **_SAMPLING} for body in bodies)
         )
@@ -179,21 +179,21 @@ class ServerClient:
             return VerifierFault(FaultKind.TOO_LONG, message, self._source)
         replies = [response["choices"][0]["logprobs"]["content"] for response in responses]
         probabilities = [
-            label_shares(form.answer(tokens), (form.right, form.wrong))
-            if form
-            else label_shares(tokens[0], LETTERS)
-            for tokens in replies
+            label_shares(_answer_token(tokens, request), request.labels)
+            for tokens, request in zip(replies, requests, strict=True)
         ]
         return Scores(probabilities, sum(map(_tokens, responses)), engine)
 
-    async def _encode(self, model: str, mode: Mode, inputs: Sequence[Input], engine: str) -> Scores:
+    async def _encode(
+        self, model: str, mode: Mode, inputs: Sequence[list[int]], engine: str
+    ) -> Scores:
         """Send token ids with those of concurrent verdicts, since a request costs more than a row.
 
         The caller has checked their lengths, so no input can fail the others.
         """
         if (model, mode) not in self._batchers:
             self._batchers[model, mode] = Batcher(partial(self._pool, model, mode))
-        rows = await self._batchers[model, mode].map(cast("Sequence[list[int]]", inputs))
+        rows = await self._batchers[model, mode].map(inputs)
         return Scores(rows, sum(map(len, inputs)), engine)
 
     async def _pool(self, model: str, mode: Mode, inputs: list[list[int]]) -> list[list[float]]:
@@ -243,6 +243,26 @@ class ServerClient:
                 self._source,
             )
         return fault_of(error, self._source)
+
+
+def _answer_token(tokens: Sequence[Mapping[str, Any]], request: LabelRequest) -> Mapping[str, Any]:
+    """Return the token of a reply that holds the answer.
+
+    Raises:
+        ValueError: The reply is not an answer, although it may contain one as a word.
+    """
+    if request.after is None:
+        return tokens[0]
+    texts = [str(token["token"]) for token in tokens]
+    for at, text in enumerate(texts):
+        if text.strip() and request.after in "".join(texts[:at]):
+            is_label = text.strip().casefold() in request.labels
+            if is_label and not _CONTINUATION.match("".join(texts[at + 1 :])):
+                return tokens[at]
+            break
+    raise ValueError(
+        f"the model must answer {' or '.join(request.labels)}, got {''.join(texts)[:80]!r}"
+    )
 
 
 def label_shares(token: Mapping[str, Any], labels: Sequence[str]) -> list[float]:

@@ -48,6 +48,7 @@ from agentraft_ray._serving.vllm.command import (
     serve_command,
     serve_environment,
 )
+from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.outages import outage_of
@@ -57,8 +58,6 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._model_waits import around_model_waits
-from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = [
     "LocalEngines",
@@ -133,9 +132,7 @@ def probe_inputs(settings: EngineSettings) -> list[Input]:
     """Return the inputs of a health check, which every working model can score."""
     if settings.mode in ENCODER_MODES:
         return [[2, 4, 3, 4, 3]]  # Every vocabulary has these ids.
-    if settings.form:
-        return [FORMS[settings.form].text("Numbers: 3 and 8.", "8 is larger.")]
-    return ["request: Numbers: 3 and 8. Larger: answer: 8"]
+    return [settings.probe or "request: Numbers: 3 and 8. Larger: answer: 8"]
 
 
 async def probe(engines: Engines, settings: EngineSettings) -> VerifierFault | None:
@@ -338,7 +335,7 @@ class SupervisedServer:
                 self._unanswered_since = math.inf
 
     async def _probe(self, process: _Process, client: ServerClient) -> None:
-        if self.settings.mode == "generate" and not self.settings.form:
+        if self.settings.is_generator:
             result: object = await client.chat(BASE_MODEL, _CHAT_PROBE)
         else:
             result = await client.score(BASE_MODEL, self.settings, probe_inputs(self.settings), "")

@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     GuardCheck,
     GuardVerdict,
 )
+from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._worker.effects.approval import CallApproval
@@ -38,7 +39,6 @@ from agentraft_ray.errors import CallFailed, OutputRejected, VerifierUnavailable
 from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._model_waits import around_model_waits
 
 __all__ = ["RuleCheck"]
 

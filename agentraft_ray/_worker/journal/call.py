@@ -21,6 +21,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.hooks.errors import revealed
 from agentraft_ray._providers.limited_calls import limited
+from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
@@ -54,7 +55,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier._combined import verdict_timeout_s
-from agentraft_ray.verifier._model_waits import around_model_waits, ask_when_ready
+from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 
 __all__ = ["CallOutcome", "CallSpec", "StepCall", "history_of"]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 
+from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._providers.callers import is_incomplete_allowed
 from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
@@ -30,7 +31,6 @@ from agentraft_ray.agents._recorded.hints import (
 )
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
 from agentraft_ray.agents._recorded.prompts import Hint, Message, RecordedPrompt, digest_of
-from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext, Task
 from agentraft_ray.taxonomy import REJECTION_NOTICE, Cost

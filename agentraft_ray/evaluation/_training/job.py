@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agentraft_ray._serving.addresses import ModelVersion
-from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
@@ -18,6 +17,7 @@ from agentraft_ray.evaluation._training.dataset import (
 )
 from agentraft_ray.evaluation._training.destination import ModelDestination
 from agentraft_ray.verifier._prompt import JudgeSources
+from agentraft_ray.verifier.vllm._judge import open_judge
 from agentraft_ray.verifier.vllm._prompts import Prompter
 
 
@@ -41,7 +41,7 @@ class TrainingJob:
 
     def prompter(self) -> Prompter:
         """Return the saved model's prompter, or raise InvalidConfig if vLLM cannot serve it."""
-        prompter = ServedModel(self.folder, None, {}).prompter()
+        prompter = open_judge(self.folder, None).prompter()
         if prompter.form:
             raise InvalidConfig(
                 f"--model must be a general instruct model, got the published judge {self.base}. "

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from cachetools import LRUCache, cached
 
-from agentraft_ray._serving.encoders.classifier import Classifier, named_values, read_config
+from agentraft_ray._serving.encoders.classifier import Classifier, read_config
 from agentraft_ray._serving.encoders.tokenizer import Tokenizer
 from agentraft_ray._serving.model_files import TRAINING_RECORD, ModelFiles
 from agentraft_ray._serving.served_model import ServedModel
@@ -45,7 +45,8 @@ from agentraft_ray.verifier.base import (
     time_limit_s,
     undecided,
 )
-from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
+from agentraft_ray.verifier.vllm._judge import JudgeModel
+from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, named_values
 
 __all__ = ["ModelVerifier"]
 
@@ -53,7 +54,10 @@ _MIN_TIMEOUT_S = 0.001
 _MAX_CACHED_MODELS = 16
 
 
-_Score = Callable[[Sequence[Input]], Awaitable[Scores | VerifierFault]]
+_Question = str | list[int]
+"""The text of a prompt, or its token ids."""
+
+_Score = Callable[[Sequence[_Question]], Awaitable[Scores | VerifierFault]]
 
 
 class _ClassRow(NamedTuple):
@@ -85,6 +89,7 @@ class ModelVerifier(ThresholdVerifier):
 
     def __init__(
         self,
+        judge: JudgeModel,
         model: ServedModel,
         pass_threshold: float | None,
         rubric: str = "",
@@ -92,10 +97,16 @@ class ModelVerifier(ThresholdVerifier):
     ) -> None:
         if max_windows < 1:
             raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
+        self._judge = judge
         self._model = model
         self._settings = model.settings
-        files = model.files
-        self._prompter = replace(model.prompter(max_windows), rubric=Rubric(rubric))
+        self._prompter = replace(
+            judge.prompter(),
+            max_tokens=model.settings.max_prompt_tokens,
+            max_windows=max_windows,
+            rubric=Rubric(rubric),
+        )
+        files = judge.files
         self._set_threshold(files.pass_threshold if pass_threshold is None else pass_threshold)
         if files.forced:
             warn_once("%s was saved by force, although %s.", files.name, files.forced)
@@ -150,7 +161,8 @@ class ModelVerifier(ThresholdVerifier):
         return self._model.engines()
 
     def missing(self) -> tuple[str, ...]:
-        return self._model.missing()
+        message = self._model.missing(f"The verifier {self.name}")
+        return (message,) if message else ()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -162,12 +174,12 @@ class ModelVerifier(ThresholdVerifier):
         started = time.perf_counter()
         spending = request.spending.part()
 
-        async def score(inputs: Sequence[Input]) -> Scores | VerifierFault:
+        async def score(inputs: Sequence[_Question]) -> Scores | VerifierFault:
             limit = self._settings.max_prompt_tokens
             max_cost = Cost(sum(min(len(one), limit) for one in inputs))
             await spending.permit(max_cost)
             with spending.call(max_cost) as call:
-                answer = await self._model.score(inputs, _left_s(request, started))
+                answer = await self._score(inputs, _left_s(request, started))
                 call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
             return answer
 
@@ -184,6 +196,17 @@ class ModelVerifier(ThresholdVerifier):
             prompt=verdict.prompt or self._prompter.version,
             cost=spending.so_far() + Cost(0, 0.0, time.perf_counter() - started),
         )
+
+    async def _score(
+        self, questions: Sequence[_Question], timeout_s: float
+    ) -> Scores | VerifierFault:
+        inputs: Sequence[Input] = questions
+        if self._settings.mode == "generate":
+            inputs = [self._prompter.request(str(text)) for text in questions]
+        answer = await self._model.score(inputs, timeout_s)
+        if isinstance(answer, Scores) and (flaw := self._judge.flaw(answer)):
+            return VerifierFault(FaultKind.MALFORMED, flaw, "vllm")
+        return answer
 
     # --- classifiers ---
 
@@ -259,7 +282,7 @@ class ModelVerifier(ThresholdVerifier):
 
     def _questions(
         self, output: Any, sources: JudgeSources
-    ) -> Iterator[tuple[Sequence[Input], str]]:
+    ) -> Iterator[tuple[Sequence[_Question], str]]:
         """Yield ever shorter inputs for the engine, each with a description of the omissions."""
         for texts, left_out in self._prompter.questions(output, sources):
             if self._settings.mode != "head":
@@ -275,7 +298,7 @@ class ModelVerifier(ThresholdVerifier):
     def _worst_window(self, scores: Scores) -> _WorstWindow:
         """Return the scores of the window with the lowest pass probability."""
         found = [
-            dict(zip(self._model.labels, probability, strict=True))
+            dict(zip(self._judge.labels, probability, strict=True))
             for probability in scores.probabilities
         ]
         where = min(range(len(found)), key=lambda at: found[at][PASS])

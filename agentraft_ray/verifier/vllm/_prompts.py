@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import re
 import string
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 from agentraft_ray._serving.encoders.classifier import INPUT_VERSION
-from agentraft_ray._serving.settings import Mode
+from agentraft_ray._serving.settings import LabelRequest, Mode
 from agentraft_ray._util.untrusted_text import visible
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import leaves, windows
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.pipeline._placeholders import value_of
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
     CLASSES,
@@ -26,6 +30,7 @@ from agentraft_ray.verifier._prompt import (
     letter_prompt,
 )
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
+from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.
@@ -51,6 +56,7 @@ _BRACKETS = str.maketrans("[]<>|", "()()/")
 LETTERS = string.ascii_uppercase[: len(LABELS)]
 """One letter per label, in order. Unlike a word, a letter is always a single token."""
 
+_ONE_LETTER = {"max_tokens": 1, "structured_outputs": {"choice": list(LETTERS)}}
 _MEANINGS = {kind.value: meaning for kind, meaning in CLASSES.items()}
 
 _ERROR_CHOICES = "\n".join(
@@ -86,14 +92,21 @@ def letter_request(text: str) -> dict[str, Any]:
     }
 
 
-def output_start(token_ids: Sequence[int]) -> int:
-    """Return the position of the output in a head's input, which ends with a separator.
+def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
+    """Return the values that exist under these names, which are read like a prompt's placeholders.
 
-    >>> output_start([0, 11, 12, 2, 2, 13, 14, 2])
-    5
+    They are plain data, as in the logs that training reads.
     """
-    separators = (at for at, token in enumerate(token_ids[:-1]) if token == token_ids[-1])
-    return 1 + max(separators, default=0)
+    outputs, values = dict(request.history), {}
+    for name in names:
+        with suppress(NonRetryableError):
+            value = (
+                request.arguments[name]
+                if name in request.arguments
+                else value_of(name, request.task, outputs)
+            )
+            values[name] = value if type(value) is str else decode_output(encode_output(value))
+    return values
 
 
 class WindowPrompts(NamedTuple):
@@ -148,6 +161,20 @@ class Prompter:
             fitted = [_fit(partial(self._text, sources, pieces, at), tokens) for at in numbers]
             left_out = max((text.left_out for text in fitted), default="")
             yield WindowPrompts([text.text for text in fitted], left_out)
+
+    def request(self, text: str) -> LabelRequest:
+        """Return the finished request for a text of an instruct model or a published judge."""
+        if self.form:
+            return LabelRequest(text, (self.form.right, self.form.wrong), self.form.after)
+        return LabelRequest(json.dumps(letter_request(text) | _ONE_LETTER), tuple(LETTERS))
+
+    def probe(self) -> LabelRequest | None:
+        """Return the value of `EngineSettings.probe`."""
+        if self.form:
+            return self.request(self.form.text("Numbers: 3 and 8.", "8 is larger."))
+        if self.mode == "generate":
+            return self.request("request: Numbers: 3 and 8. Larger: answer: 8")
+        return None
 
     def _windows(self, output: Any, tokens: int) -> Iterable[str]:
         if self.form and self.form.by_claim and (claims := sentences(output)):

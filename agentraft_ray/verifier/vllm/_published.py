@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from agentraft_ray.errors import ErrorType
-
-# A further word on the answer's line, before any tag or end token.
-_CONTINUATION = re.compile(r"[^\w\n<\[]*\w")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,23 +46,6 @@ class JudgeForm:
         body = {**self.ask(sources, piece), "max_tokens": self.max_tokens}
         return json.dumps(body, ensure_ascii=False)
 
-    def answer(self, tokens: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-        """Return the token of a reply that holds the answer.
-
-        Raises:
-            ValueError: The reply is not an answer, although it may contain one as a word.
-        """
-        texts = [str(token["token"]) for token in tokens]
-        for at, text in enumerate(texts):
-            if text.strip() and self.after in "".join(texts[:at]):
-                is_label = text.strip().casefold() in (self.right, self.wrong)
-                if is_label and not _CONTINUATION.match("".join(texts[at + 1 :])):
-                    return tokens[at]
-                break
-        raise ValueError(
-            f"the model must answer {self.right} or {self.wrong}, got {''.join(texts)[:80]!r}"
-        )
-
 
 def form_of(model: str) -> JudgeForm | None:
     """Return the format of a known judge model, or None for any other model name.
@@ -73,7 +53,7 @@ def form_of(model: str) -> JudgeForm | None:
     >>> form_of("bespokelabs/Bespoke-MiniCheck-7B").name, form_of("Qwen/Qwen3-8B")
     ('minicheck-1', None)
     """
-    return next((form for form in _FORMS if form.models.search(model)), None)
+    return next((form for form in FORMS if form.models.search(model)), None)
 
 
 def _minicheck(given: str, claim: str) -> Mapping[str, Any]:
@@ -115,7 +95,7 @@ def _llama_guard(given: str, claim: str) -> Mapping[str, Any]:
     }
 
 
-_FORMS = (
+FORMS = (
     JudgeForm(
         "minicheck-1",
         re.compile(r"(?i)minicheck"),
@@ -152,4 +132,3 @@ _FORMS = (
         _llama_guard,
     ),
 )
-FORMS = {form.name: form for form in _FORMS}

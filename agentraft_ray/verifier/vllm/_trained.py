@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Sequence
 
-from agentraft_ray._serving.encoders.in_process import score_in_process
-from agentraft_ray._serving.served_model import ServedModel
-from agentraft_ray._serving.settings import ENCODER_MODES, EngineSettings, Input, Scores
-from agentraft_ray._util.extras import describe_missing
+from agentraft_ray._serving.encoders.in_process import InProcessModel
+from agentraft_ray._serving.settings import ENCODER_MODES
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier.vllm._judge import open_judge
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
 __all__ = ["TrainedVerifier"]
@@ -61,31 +57,11 @@ class TrainedVerifier(ModelVerifier):
         pass_threshold: float | None = None,
         revision: str = "",
     ) -> None:
-        opened = _InProcessModel(model, None, {"revision": revision})
-        if opened.settings.mode not in ENCODER_MODES or opened.files.adapter:
+        judge = open_judge(model, None, revision)
+        if judge.files.kind not in ENCODER_MODES or judge.files.adapter:
             raise InvalidConfig(
                 "model must be a classifier or head of `agentraft verifier train`, got "
                 f"{os.fspath(model)}. Use VLLMVerifier for adapters and other models."
             )
-        super().__init__(opened, pass_threshold)
-
-
-class _InProcessModel(ServedModel):
-    source = "trained"
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        return ()
-
-    def missing(self) -> tuple[str, ...]:
-        message = describe_missing(f"The verifier {self.name}", "encoder")
-        return (message,) if message else ()
-
-    async def _score_on_engine(
-        self, inputs: Sequence[Input], timeout_s: float
-    ) -> Scores | VerifierFault:
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await score_in_process(self.settings, inputs)
-        except TimeoutError:
-            message = f"the model was still loading or busy after {timeout_s:.3g} s"
-            return VerifierFault(FaultKind.TIMEOUT, message, self.name)
+        opened = InProcessModel(judge.files, judge.settings({"revision": revision}))
+        super().__init__(judge, opened, pass_threshold)

@@ -6,10 +6,11 @@ import os
 from typing import Literal, Unpack
 
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
-from agentraft_ray._serving.served_model import ServedModel
+from agentraft_ray._serving.served_model import RemoteModel, ServedModel
 from agentraft_ray._serving.settings import EngineOptions
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.verifier.vllm._judge import open_judge
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
 
@@ -81,10 +82,22 @@ class VLLMVerifier(ModelVerifier):
     ) -> None:
         if mode not in (None, "classify", "generate"):
             raise InvalidConfig(f"mode must be 'classify' or 'generate', got {mode!r}.")
-        opened = ServedModel(
-            model or _named_by_environment(), mode, options, base_url, served_name, api_key, limits
-        )
-        super().__init__(opened, pass_threshold, rubric, max_windows)
+        model = model or _named_by_environment()
+        judge = open_judge(model, mode, options.get("revision", ""), is_remote=base_url is not None)
+        settings = judge.settings(options)
+        if base_url is None:
+            opened = ServedModel(judge.files, settings)
+        else:
+            opened = RemoteModel(
+                judge.files,
+                settings,
+                base_url,
+                served_name or os.fspath(model),
+                is_alias=bool(served_name),
+                api_key=api_key,
+                limits=limits,
+            )
+        super().__init__(judge, opened, pass_threshold, rubric, max_windows)
 
     async def start(self) -> None:
         """Start the server in this process and wait for it, instead of at the first verdict.

@@ -11,13 +11,13 @@ from dataclasses import replace
 from typing import Any
 
 from agentraft_ray import Guard, StepContext
+from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._recorded.calls import invoke
-from agentraft_ray.agents.adapter import describe_rejection
 from tests.agents.plain_agent import agent_run, call_tool, show_earlier_effects
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import pickle
 from collections.abc import Sequence
 from dataclasses import replace
@@ -61,7 +62,9 @@ class Scripted:
         self.asked: list[Sequence[str]] = []
         self.was_cancelled = False
 
-    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
+    async def score(self, settings: EngineSettings, texts: Sequence[Any]) -> Scores | VerifierFault:
+        if settings.mode == "generate":
+            texts = [json.loads(it.body_json)["messages"][-1]["content"] for it in texts]
         self.asked.append(texts)
         try:
             found = self.answer(texts) if callable(self.answer) else self.answer

@@ -93,7 +93,7 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     assert verifier_command(command) == code
     assert list(out.parent.iterdir()) == ([out] if code == 0 else [])
     if code == 0:
-        assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
+        assert VLLMVerifier(out)._judge.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
         assert len(VLLMVerifier(out).training_rows()) == 91
         with pytest.raises(InvalidConfig, match="trained no verifier"):
             asyncio.run(measure_in_another_store(out))

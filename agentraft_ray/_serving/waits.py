@@ -1,0 +1,14 @@
+"""The hook through which a step stops its clock while a model's server starts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+
+__all__ = ["around_model_waits"]
+
+around_model_waits: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
+    "agentraft_model_waits", default=nullcontext
+)
+"""The context in which a request waits for a self-hosted model. A step stops its clock there."""

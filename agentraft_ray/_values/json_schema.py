@@ -1,0 +1,18 @@
+"""References within a JSON Schema."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+__all__ = ["Schema", "resolved"]
+
+Schema = Mapping[str, Any]
+
+
+def resolved(reference: str, root: Schema) -> object:
+    """Return the part of `root` that a reference names, or None."""
+    found: object = root if reference.partition("/")[0] == "#" else None
+    for name in reference.split("/")[1:]:
+        found = found.get(name) if isinstance(found, Mapping) else None
+    return found
