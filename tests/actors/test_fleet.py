@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from agentraft_ray import TieredVerifier, Verifier
+from agentraft_ray._serving.settings import EngineSettings, Scores
 from agentraft_ray.actors.fleet import batching
 from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.demand import Demand
@@ -15,7 +16,6 @@ from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier import AllOf, FleetVerifier, RulesVerifier, Scaling
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from tests.actors.hosted import until
 from tests.verifier.vllm.test_vllm import request
 
@@ -144,6 +144,8 @@ def test_share_cannot_span_two_gpus(
 
 def test_setting_that_prevents_a_shared_server_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_model_starts, "_gpu_limits", lambda: (1, 1))
-    generator = EngineSettings(model="m", max_prompt_tokens=1_024, is_generator=True)
+    generator = EngineSettings(model="m", max_prompt_tokens=1_024, mode="generate")
     with pytest.raises(InvalidConfig, match=r"of m, give its users the same max_prompt_tokens\."):
-        _model_starts.check_fit([generator, EngineSettings(model="m", adapter="judge")])
+        _model_starts.check_fit(
+            [generator, EngineSettings(model="m", mode="generate", adapter="judge")]
+        )

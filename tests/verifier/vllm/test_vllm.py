@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import pickle
 from collections.abc import Sequence
 from dataclasses import replace
@@ -23,6 +24,8 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
+from agentraft_ray._serving.settings import EngineSettings, Scores
+from agentraft_ray._serving.vllm.client import label_shares
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
@@ -39,10 +42,8 @@ from agentraft_ray.verifier import (
     VLLMVerifier,
     detect,
 )
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._prompt import LABELS, JudgeSources
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.vllm._client import label_shares
 from agentraft_ray.verifier.vllm._prompts import (
     LABEL_SYSTEM,
     LETTERS,
@@ -50,7 +51,7 @@ from agentraft_ray.verifier.vllm._prompts import (
     without_specials,
 )
 from tests.conformance.verifiers import VerifierConformance
-from tests.verifier.vllm.test_served_models import model
+from tests.serving.test_served_models import model
 
 
 class Scripted:
@@ -61,7 +62,9 @@ class Scripted:
         self.asked: list[Sequence[str]] = []
         self.was_cancelled = False
 
-    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
+    async def score(self, settings: EngineSettings, texts: Sequence[Any]) -> Scores | VerifierFault:
+        if settings.mode == "generate":
+            texts = [json.loads(it.body_json)["messages"][-1]["content"] for it in texts]
         self.asked.append(texts)
         try:
             found = self.answer(texts) if callable(self.answer) else self.answer

@@ -1,0 +1,206 @@
+"""The conversions between output types, JSON Schemas and the providers' structured output."""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Mapping
+from typing import Any, TypedDict
+
+import msgspec
+import pydantic
+from pydantic.json_schema import GenerateJsonSchema
+
+from agentraft_ray._values.json_schema import Schema, resolved
+from agentraft_ray.errors import InvalidConfig
+
+WRAPPER = "value"  # Structured output needs an object at the top.
+# The keywords that every provider's structured output accepts. Constraints such as `minimum` are
+# omitted, because the prompt states them and the reply is validated.
+_KEPT = ("type", "enum", "const", "description")
+# The grammars of "duration" and "email" would forbid valid values, such as PT7.5H.
+_FORMATS = ("date-time", "date", "time", "hostname", "ipv4", "ipv6", "uuid")
+# The keywords that can allow properties besides those in `properties`.
+_EXTENDING = frozenset(
+    "$ref allOf anyOf oneOf if patternProperties dependencies dependentSchemas "
+    "unevaluatedProperties".split()
+)
+_MAX_REFERENCES = 500  # Inlining references can multiply the size of a schema.
+_SCALARS = {"string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
+
+
+class _LocalTimes(GenerateJsonSchema):
+    """A generator that avoids the formats with which a server would force a UTC offset."""
+
+    def datetime_schema(self, schema: Any) -> dict[str, Any]:
+        formats = {"aware": "date-time", "naive": "local-date-time"}
+        return {
+            "type": "string",
+            "format": formats.get(schema.get("tz_constraint"), "iso-date-time"),
+        }
+
+    def time_schema(self, schema: Any) -> dict[str, Any]:
+        return {"type": "string", "format": "partial-time"}
+
+
+def schema_of(output: Any) -> Schema:
+    """Return the JSON Schema of a type, or raise InvalidConfig."""
+    if output is None:
+        raise InvalidConfig("output must be a data type or a JSON Schema, got None. Text is str.")
+    try:
+        return pydantic.TypeAdapter(output).json_schema(schema_generator=_LocalTimes)
+    except pydantic.PydanticUserError:  # pydantic supports neither Structs nor attrs classes.
+        try:
+            return msgspec.json.schema(output)
+        except (TypeError, NameError) as error:
+            raise InvalidConfig(
+                f"output must be a data type or a JSON Schema, got {output!r:.100}: {error}"
+            ) from None
+
+
+class RequestSchema:
+    """The simplification of a schema for structured output.
+
+    A part that servers may not understand accepts any value, so that no server forbids a valid one.
+
+    Attributes:
+        schema: The schema of an object.
+        is_wrapped: Whether that object holds the value under the key `WRAPPER`.
+        is_strict: Whether every part has a type, and every object exactly its listed properties.
+    """
+
+    def __init__(self, root: Schema, *, has_formats: bool) -> None:
+        self._root = root
+        self._has_formats = has_formats
+        self._references = 0
+        self.is_strict = True
+        schema = self._convert(root, ())
+        self.is_wrapped = schema.get("type") != "object"
+        self.schema = _closed({WRAPPER: schema}) if self.is_wrapped else schema
+
+    def _convert(self, schema: object, within: tuple[str, ...]) -> Schema:
+        if not isinstance(schema, Mapping):
+            schema = {}
+        found = {key: schema[key] for key in _KEPT if key in schema}
+        if "properties" in schema:
+            found.setdefault("type", "object")
+        types = _types_of(found)
+        if self._has_formats and "string" in types and schema.get("format") in _FORMATS:
+            found["format"] = schema["format"]
+        if "array" in types:
+            items = {} if "prefixItems" in schema else schema.get("items")
+            found["items"] = self._convert(items, within)
+        if "properties" not in schema and (inner := self._inner(schema, within)) is not None:
+            return {**found, **inner}
+        if "object" in types:
+            return {**self._object(schema, within), **found}
+        self.is_strict &= bool(found.keys() - {"description"})
+        return found or {"description": "Any value"}  # For llama.cpp, {} allows only objects.
+
+    def _inner(self, schema: Schema, within: tuple[str, ...]) -> Schema | None:
+        """Return the conversion of a reference or a union, or None for any other schema."""
+        if isinstance(reference := schema.get("$ref"), str):
+            self._references += 1
+            is_inlined = reference not in ("#", *within) and self._references <= _MAX_REFERENCES
+            target = resolved(reference, self._root) if is_inlined else None
+            return self._convert(target, (*within, reference))
+        if "type" in schema:
+            return None
+        if options := schema.get("anyOf") or schema.get("oneOf"):
+            return {"anyOf": [self._convert(option, within) for option in options]}
+        parts = schema.get("allOf", ())
+        return self._convert(parts[0], within) if len(parts) == 1 else None
+
+    def _object(self, schema: Schema, within: tuple[str, ...]) -> Schema:
+        given = schema.get("properties", {})
+        required = schema.get("required")
+        required = required if isinstance(required, list) else []
+        properties = {name: self._convert(field, within) for name, field in given.items()}
+        others = schema.get("additionalProperties", not given)
+        if schema.keys() & _EXTENDING or not given.keys() >= set(required):
+            others = True
+        # A strict schema requires every field, so an optional field needs a value for "absent".
+        is_forced = any(
+            not _is_omittable(given[name], properties[name]) for name in given.keys() - required
+        )
+        if others is False and not is_forced:
+            return _closed(properties)
+        self.is_strict = False
+        return {
+            "properties": properties,
+            "required": required,
+            "additionalProperties": others
+            if isinstance(others, bool)
+            else self._convert(others, within),
+        }
+
+
+def _closed(properties: Mapping[str, Schema]) -> Schema:
+    return {
+        "type": "object",
+        "properties": properties,
+        "required": list(properties),
+        "additionalProperties": False,
+    }
+
+
+def _types_of(schema: Schema) -> list[str]:
+    types = schema.get("type", [])
+    return [types] if isinstance(types, str) else types
+
+
+def _is_omittable(given: object, converted: Schema) -> bool:
+    """Return whether a field has a valid value for "absent": its default, [] or null."""
+    return isinstance(given, Mapping) and (
+        given.get("default") is not None
+        or (given.get("type") == "array" and not given.get("minItems"))
+        or any(
+            "null" in _types_of(option) and None in option.get("enum", [None])
+            for option in (converted, *converted.get("anyOf", ()))
+        )
+    )
+
+
+def misnamed_keys(data: object, schema: Schema | bool) -> list[str]:
+    """Return the unknown keys of each object that also omits a field of a `RequestSchema`.
+
+    Validation would ignore such a key, and give the intended field its default.
+    """
+    if isinstance(schema, bool) or not isinstance(data, dict | list):
+        return []
+    if "anyOf" in schema:
+        kind = "array" if isinstance(data, list) else "object"
+        options = [option for option in schema["anyOf"] if kind in (_types_of(option) or [kind])]
+        return min((misnamed_keys(data, option) for option in options), key=len, default=[])
+    if isinstance(data, list):
+        return [key for item in data for key in misnamed_keys(item, schema.get("items", True))]
+    fields = schema.get("properties", {})
+    others = schema.get("additionalProperties", True)
+    unknown = data.keys() - fields if others is False and fields.keys() - data else ()
+    return sorted(unknown) or [
+        key for name, item in data.items() for key in misnamed_keys(item, fields.get(name, others))
+    ]
+
+
+def annotation_of(schema: Schema) -> Any:
+    """Return a type for the values of a schema, which gives a batch one column per property."""
+    if schema.get("type") != "object" or not schema.get("properties"):
+        return _column_type(schema)
+    fields = {name: _column_type(field) for name, field in schema["properties"].items()}
+    return TypedDict("Output", fields, total=False)  # type: ignore[operator]
+
+
+def _column_type(schema: object) -> Any:
+    if not isinstance(schema, Mapping):
+        return Any
+    types = [
+        list[_column_type(schema.get("items"))]  # type: ignore[misc]
+        if name == "array" and "prefixItems" not in schema
+        else _SCALARS.get(name, Any)
+        for name in _types_of(schema)
+    ]
+    types = types or [
+        *map(_column_type, schema.get("anyOf", ())),
+        *map(type, schema.get("enum", ())),
+    ]
+    return Any if not types or Any in types else functools.reduce(operator.or_, types)

@@ -1,1 +1,0 @@
-"""`llm`, a step that sends one prompt to a model."""

@@ -1,0 +1,255 @@
+"""Tests for the supervision of a vLLM server process: startup, restarts and cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from agentraft_ray import Limits, RulesVerifier, Step, Task, wrap
+from agentraft_ray._serving.settings import EngineSettings
+from agentraft_ray._serving.vllm import command as _command
+from agentraft_ray._serving.vllm import server as _server
+from agentraft_ray._serving.vllm.server import SupervisedServer, local_engines
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerdictKind
+from agentraft_ray.verifier import VLLMVerifier
+from tests.actors.hosted import until
+from tests.fake_vllm import COMMAND, alive, events
+from tests.serving.test_served_models import adapter, model, weights
+from tests.verifier.vllm.steps import echo, guarded_step, step_with_a_verified_call
+from tests.verifier.vllm.test_vllm import request
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(_server, "_POLL_S", 0.01)
+    monkeypatch.setattr(_server, "_MIN_BACKOFF_S", 0.05)
+    yield
+    local_engines().close()
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return model(tmp_path / "apple")
+
+
+def served(path: Path, **options: Any) -> tuple[VLLMVerifier, SupervisedServer]:
+    verifier = VLLMVerifier(path, command=COMMAND, **options)
+    return verifier, local_engines().server(verifier.engines()[0])
+
+
+@pytest.mark.slow
+async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
+    verifier, server = served(path)
+    assert (await verifier.verify(request("an apple"))).kind is VerdictKind.REJECT
+    first = server.state.pid
+    assert len(alive(first)) == 3  # These are the server, its child and the watchdog.
+    os.kill(first, signal.SIGKILL)
+    await until(lambda: server.state.restarts == 1 and not alive(first), "the end of the group")
+    assert (await verifier.verify(request("a pear"))).passed
+    second = server.state.pid
+    verifier.close()
+    await until(lambda: not alive(second), "the end of the second group")
+
+
+@pytest.mark.slow
+async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None:
+    (path / "crash").write_text("ValueError: 2 GiB KV cache is needed.")
+    verifier, server = served(path)
+    with pytest.raises(
+        InvalidConfig,
+        match=r"exited with code 1\. ValueError: 2 GiB KV cache is needed\. Raise kv_bytes",
+    ):
+        await verifier.start()
+    assert (await verifier.verify(request())).failure.kind is FaultKind.UNAVAILABLE
+    (path / "crash").unlink()
+    await until(lambda: server.state.engine, "the next start")
+    assert (await verifier.verify(request())).passed
+
+
+@pytest.mark.slow
+async def test_failed_server_restart_is_reported_as_server_error(path: Path) -> None:
+    verifier, server = served(path)
+    await verifier.start()
+    (path / "crash").write_text("OSError: out of memory")
+    os.kill(server.state.pid, signal.SIGKILL)
+    await until(lambda: server.state.fault, "the failed restart")
+    assert (await verifier.verify(request())).failure.kind is FaultKind.SERVER_ERROR
+
+
+async def test_slow_server_startup_times_out(path: Path) -> None:
+    (path / "loading").touch()
+    with pytest.raises(InvalidConfig, match=r"did not start within 0\.1 s"):
+        await served(path, startup_timeout_s=0.1)[0].start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["step", "call", "guard"])
+async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
+    path: Path, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray._serving.settings._RETRY_AFTER_S", 0.01)
+    (path / "loading").touch()
+    verifier, _ = served(path)
+    step = {
+        "step": Step("echo", echo, verifier=verifier),
+        "call": step_with_a_verified_call(verifier, timeout_s=2),
+        "guard": guarded_step(verifier, timeout_s=2),
+    }[place]
+    limits = Limits(verifier_timeout_s=3, max_verifier_faults=1)
+    with mock.patch.object(_server, "not_ready", wraps=_server.not_ready) as outages:
+        async with wrap(
+            step, verifier=RulesVerifier(), max_retries=0, limits=limits, store="memory"
+        ) as coordinator:
+            run = asyncio.ensure_future(coordinator.run(Task("pear")))
+            await until(lambda: outages.call_count >= 4 or run.done(), "two outages")
+            (path / "loading").unlink()
+            assert (await run).success
+
+
+@pytest.mark.slow
+async def test_start_that_a_neighbour_disturbs_is_repeated(path: Path) -> None:
+    (path / "crash").write_text("AssertionError: Error in memory profiling.")
+    started = asyncio.create_task(served(path)[0].start())
+    await until(lambda: len(events(path)) > 1, "the second start")
+    (path / "crash").unlink()
+    await started
+
+
+async def test_download_waits_for_its_store(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    error = InvalidConfig("s3://models cannot be read")
+    error.__cause__ = ConnectionRefusedError()
+    monkeypatch.setattr(_server, "servable_path", mock.Mock(side_effect=[error, str(path)]))
+    await served(path)[0].start()
+
+
+def test_gpu_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def command(**options: Any) -> list[str]:
+        return _command.serve_command(*VLLMVerifier(path, **options).engines(), str(path))
+
+    monkeypatch.setattr(_command, "is_cpu_build", lambda: False)
+    assert ["--enforce-eager" in command(gpus=gpus) for gpus in (0, 0.5, 1)] == [True, True, False]
+    judge = VLLMVerifier(adapter(path.parent / "lora", path), dtype="float32", command=COMMAND)
+    with pytest.raises(InvalidConfig, match="dtype must be float16 or bfloat16"):
+        asyncio.run(judge.start())
+
+
+async def test_cancellation_aborts_the_request(path: Path) -> None:
+    verifier, _ = served(path)
+    await verifier.start()
+    (path / "hold").touch()
+    verdict = asyncio.create_task(verifier.verify(request()))
+    await until(lambda: "held" in events(path), "the request")
+    verdict.cancel()
+    await until(lambda: "aborted" in events(path), "the abort")
+
+
+@pytest.mark.slow
+async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    verifier, server = served(path)
+    await verifier.start()
+    first = server.state.pid
+    os.kill(first, signal.SIGSTOP)
+    with monkeypatch.context() as patch:
+        patch.setattr(_server, "_PROBE_AFTER_S", 0.0)
+        patch.setattr(_server, "_PROBE_TIMEOUT_S", 0.05)
+        assert (await verifier.verify(request())).kind is VerdictKind.FAULT
+    await until(lambda: server.state.restarts and not alive(first), "the kill")
+    assert (await verifier.verify(request())).passed
+
+
+@pytest.mark.slow
+async def test_server_ends_when_its_owner_is_killed(path: Path) -> None:
+    program = f"""
+import os, time
+from agentraft_ray._serving.vllm.server import SupervisedServer, EngineSettings
+server = SupervisedServer(EngineSettings(model={str(path)!r}, command={COMMAND!r}))
+while not server.state.engine:
+    time.sleep(0.01)
+if os.fork():  # the forked child keeps the watchdog's pipe open
+    print(server.state.pid, server._folder, flush=True)
+os.read(0, 1)
+os._exit(0)
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as owner:
+        group, folder = owner.stdout.readline().split()
+        assert Path(folder).stat().st_mode & 0o077 == 0
+        assert alive(int(group))
+        owner.kill()
+        owner.wait()
+        await until(lambda: not alive(int(group)), "the end of the group")
+    assert not Path(folder).exists()
+
+
+@pytest.mark.slow
+async def test_servers_on_one_gpu_start_one_at_a_time(
+    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "test")
+    (path / "loading").touch()
+    served(path, gpus=0.5)
+    await until(lambda: events(path), "the first start")
+    second, waiting = served(model(tmp_path / "pear"), gpus=0.5)
+    # A server with a GPU of its own does not wait.
+    await served(model(tmp_path / "plum"))[0].start()
+    assert waiting.state.pid == 0
+    (path / "loading").unlink()
+    await second.start()
+
+
+@pytest.mark.slow
+async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
+    path: Path, tmp_path: Path
+) -> None:
+    (pear, server), (plum, same) = (
+        served(adapter(tmp_path / name, path)) for name in ("pear", "plum")
+    )
+    assert server is same
+    assert [(await item.verify(request("a pear"))).passed for item in (pear, plum, pear)] == [
+        False,
+        True,
+        False,
+    ]
+    assert events(path) == ["started", "loaded", "loaded"]
+    os.kill(server.state.pid, signal.SIGKILL)
+    await until(lambda: server.state.restarts, "the restart")
+    assert (await pear.verify(request("a pear"))).kind is VerdictKind.REJECT
+    (tmp_path / "plum" / "adapter_model.safetensors").write_bytes(weights(3))
+    with pytest.raises(InvalidConfig, match="plum must have the same files"):
+        await plum.start()
+
+
+@pytest.mark.parametrize(
+    ("gpus", "expected"),
+    [
+        (0.25, "--gpu-memory-utilization 0.225 --runner"),
+        (2, "--gpu-memory-utilization 0.9 --runner pooling --convert classify --tensor-"),
+    ],
+)
+def test_gpu_share_sets_memory_utilization(
+    path: Path, monkeypatch: pytest.MonkeyPatch, gpus: float, expected: str
+) -> None:
+    monkeypatch.setattr(_command, "is_cpu_build", lambda: False)
+    assert expected in " ".join(
+        _command.serve_command(EngineSettings(model="m", gpus=gpus), str(path))
+    )
+
+
+@pytest.mark.parametrize(
+    ("flags", "dtype"),
+    [("flags : sse amx_bf16", "bfloat16"), ("Features : bf16", "bfloat16"), ("", "float32")],
+)
+def test_fastest_cpu_dtype_is_selected(tmp_path: Path, flags: str, dtype: str) -> None:
+    (tmp_path / "cpuinfo").write_text(flags)
+    assert _command.fastest_cpu_dtype(tmp_path / "cpuinfo") == dtype
