@@ -9,7 +9,6 @@ import contextlib
 import ctypes
 import logging
 import os
-import re
 import threading
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -33,6 +32,7 @@ from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.retries import retry
+from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
@@ -190,12 +190,6 @@ class CoordinatorRecorder:
 _log = logging.getLogger("agentraft_ray")
 _RETRY_DELAYS_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.0)
 _FETCH_TIMEOUT_S = 60.0
-_SECRET_NAME = re.compile(
-    r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW"
-    r"|^AGENTRAFT_(STORE|CONFIG|NOTIFY)$|^REDIS_URL$",
-    re.IGNORECASE,
-)
-_SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 
 class WorkerSettings(RequestSettings, frozen=True):
@@ -546,11 +540,7 @@ def forget_secrets(keeps: Collection[str]) -> None:
     libc = ctypes.CDLL(None)
     libc.getenv.restype = ctypes.c_void_p
     for name, value in list(os.environ.items()):
-        if (
-            name not in keeps
-            and not name.startswith("RAY_")
-            and (_SECRET_NAME.search(name) or _SECRET_VALUE.search(value))
-        ):
+        if name not in keeps and not name.startswith("RAY_") and is_secret_variable(name, value):
             address = libc.getenv(os.fsencode(name))
             if address:
                 ctypes.memset(address, ord("*"), len(os.fsencode(value)))

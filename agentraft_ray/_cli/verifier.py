@@ -157,10 +157,10 @@ def train_command(
 
     \b
     Examples:
-      agentraft verifier train --batch november --out models/intents
+      agentraft verifier train --batch november --out ./models/intents
       agentraft verifier train --batch november --field kind --inputs subject,body \\
-          --out models/kinds
-      agentraft verifier train labels.jsonl --out models/judge --method lora \\
+          --out ./models/kinds
+      agentraft verifier train labels.jsonl --out ./models/judge --method lora \\
           --trainer-options "--lora_r 32 --num_train_epochs 3"
     """  # noqa: D301
     names = [name.strip() for listed in inputs for name in listed.split(",")]

@@ -6,6 +6,7 @@ import functools
 import hashlib
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, Protocol, TypedDict
 
@@ -17,6 +18,7 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = [
     "ENCODER_MODES",
     "MAX_PROMPT_TOKENS",
+    "PROGRAM_OPTIONS",
     "EngineOptions",
     "EngineSettings",
     "Engines",
@@ -41,6 +43,7 @@ MAX_PROMPT_TOKENS = 8_192
 
 _MIN_PROMPT_TOKENS = 128
 _RETRY_AFTER_S = 2.0
+_PLAIN_WORD = re.compile(r"(\w[\w-]*)?")
 _RAY_OPTIONS = (
     "accelerator_type",
     "fallback_strategy",
@@ -121,6 +124,10 @@ class EngineOptions(TypedDict, total=False):
     scaling: Scaling
 
 
+PROGRAM_OPTIONS = ("command", "ray_options", "server_args")
+"""The options that can run a program or load code, and must therefore never come from a store."""
+
+
 class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     """A model and the server that runs it. Settings with the same `key` share a server.
 
@@ -192,6 +199,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         for name in ("max_prompt_tokens", "max_requests", "kv_bytes", "startup_timeout_s"):
             if (value := getattr(self, name)) is not None and not value > 0:
                 raise InvalidConfig(f"{name} must be positive, got {value}.")
+        for name in ("dtype", "quantization"):  # They become arguments of ``vllm serve``.
+            if not _PLAIN_WORD.fullmatch(value := getattr(self, name)):
+                raise InvalidConfig(f"{name} must be a name that vLLM knows, got {value!r:.100}.")
         if not self.gpus >= 0 or (self.gpus > 1 and self.gpus != self.whole_gpus):
             raise InvalidConfig(
                 f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."

@@ -22,7 +22,7 @@ from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.private_files import open_private, private_folder, sync_folder
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["FileInfo", "Location", "open_location"]
+__all__ = ["FileInfo", "Location", "is_relative_name", "open_location"]
 
 _S3_CONNECT_TIMEOUT_S = 5
 _S3_READ_TIMEOUT_S = 30
@@ -41,11 +41,22 @@ class FileInfo(NamedTuple):
     tag: str = ""
 
 
+def is_relative_name(name: str) -> bool:
+    """Return whether a name stays inside any folder to which it is appended.
+
+    The key of an object is any text, so a writer of the bucket chooses the names in a listing.
+
+    >>> is_relative_name("a/b.txt"), is_relative_name("a//etc"), is_relative_name("a/../b")
+    (True, False, False)
+    """
+    return {"", ".", ".."}.isdisjoint(name.split("/"))
+
+
 class Location(ABC):
     """A directory or an S3 prefix. Names are relative to it and use `/`.
 
     All methods block and raise `OSError` on failure (`FileNotFoundError` for a missing file).
-    Readers never see a partial file.
+    Readers never see a partial file. Listings omit the objects that fail `is_relative_name`.
 
     Attributes:
         url: An absolute path, or `s3://bucket/prefix` without a trailing slash.
@@ -126,29 +137,35 @@ class _Directory(Location):
         self._path = path
         self.url = str(path)
 
+    def _file(self, name: str) -> Path:
+        # Some names come from the store, such as those in the archive's catalog.
+        if not is_relative_name(name):
+            raise PermissionError(f"{name!r} is not a name inside {self.url}")
+        return self._path / name
+
     def create(self, name: str, data: bytes) -> bool:
         with self._staged(name, io.BytesIO(data)) as staged:
             try:
-                os.link(staged, self._path / name)
+                os.link(staged, self._file(name))
             except FileExistsError:
                 return False
         return True
 
     def write(self, name: str, data: bytes) -> None:
         with self._staged(name, io.BytesIO(data)) as staged:
-            staged.replace(self._path / name)
+            staged.replace(self._file(name))
 
     def upload(self, name: str, source: Path) -> None:
         with source.open("rb") as data, self._staged(name, data) as staged:
-            staged.replace(self._path / name)
+            staged.replace(self._file(name))
 
     def download(self, name: str, target: Path) -> None:
-        shutil.copyfile(self._path / name, target)
+        shutil.copyfile(self._file(name), target)
 
     @contextlib.contextmanager
     def _staged(self, name: str, data: IO[bytes]) -> Iterator[Path]:
         """Write `data` to a hidden file beside `name`, yield its path, then sync the folder."""
-        target = self._path / name
+        target = self._file(name)
         self._make_folder(target.parent)
         staged = target.with_name(f".{secrets.token_hex(8)}.tmp")
         try:
@@ -168,12 +185,12 @@ class _Directory(Location):
             sync_folder(folder.parent)
 
     def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
-        with (self._path / name).open("rb") as file:
+        with self._file(name).open("rb") as file:
             file.seek(start)
             return file.read(length)
 
     def delete(self, name: str) -> None:
-        (self._path / name).unlink(missing_ok=True)
+        self._file(name).unlink(missing_ok=True)
 
     def files(self, folder: str = "") -> list[FileInfo]:
         found = []
@@ -281,7 +298,7 @@ class _S3Prefix(Location):
                 entry
                 for page in pages
                 for entry in page.get("Contents", ())
-                if not entry["Key"].endswith("/")
+                if is_relative_name(entry["Key"].removeprefix(self._prefix))
             ]
         return sorted(
             FileInfo(

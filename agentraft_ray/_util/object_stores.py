@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray._util.locations import FileInfo
+from agentraft_ray._util.locations import FileInfo, is_relative_name
 from agentraft_ray.errors import InvalidConfig
 
 _SCHEMES = ("s3", "gs", "gcs", "abfs", "abfss")
@@ -83,7 +83,7 @@ class ObjectPrefix:
                 f"{entry.size}-{entry.mtime_ns}",
             )
             for entry in found
-            if entry.is_file
+            if entry.is_file and is_relative_name(entry.path.removeprefix(f"{path}/"))
         )
 
     def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:

@@ -6,15 +6,18 @@ import json
 import struct
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from agentraft_ray import llm
+from agentraft_ray._serving.addresses.version import is_model_file
 from agentraft_ray._serving.model_files import servable_path
 from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra, VerifierUnavailable
-from agentraft_ray.verifier import Scaling, VLLMVerifier
+from agentraft_ray.verifier import Scaling, TrainedVerifier, VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._judge import open_judge
 
@@ -185,6 +188,38 @@ def test_downloaded_hub_model_needs_no_hub(
         VLLMVerifier("owner/name")
     with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
         open_judge("/nowhere/at/all", "classify")
+
+
+def test_missing_folder_is_not_replaced_by_the_model_of_the_hub(
+    hub: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub()
+    monkeypatch.chdir(tmp_path)
+    (settings,) = VLLMVerifier("owner/name").engines()
+    remote = partial(VLLMVerifier, base_url="http://127.0.0.1:1")
+    for verifier in (VLLMVerifier, TrainedVerifier, remote):
+        with pytest.raises(InvalidConfig, match="must be an existing folder"):
+            verifier(Path("./owner/name"))
+    with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
+        VLLMVerifier("./owner/name")
+
+    (tmp_path / "owner").mkdir()
+    for opener in (VLLMVerifier, remote, lambda name: llm("{text}", model=f"vllm:{name}")):
+        with pytest.raises(InvalidConfig, match="must be an existing folder.*with a revision"):
+            opener("owner/name")
+    assert VLLMVerifier("owner/name", revision="main").engines() == (settings,)
+    assert servable_path(settings)  # A node's working directory does not matter.
+
+
+@pytest.mark.parametrize("name", ["classifier/run.py", "vocab.py", "chat_template.js"])
+def test_code_is_no_model_file(name: str) -> None:
+    assert not is_model_file(name)
+
+
+@pytest.mark.parametrize("option", ["dtype", "quantization"])
+def test_setting_cannot_become_another_argument(tmp_path: Path, option: str) -> None:
+    with pytest.raises(InvalidConfig, match=f"{option} must be a name"):
+        VLLMVerifier(model(tmp_path / "judge"), **{option: "--config"})
 
 
 def test_engine_serves_hub_model_from_local_cache(hub: Callable[..., Path]) -> None:

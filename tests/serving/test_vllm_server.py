@@ -253,3 +253,16 @@ def test_gpu_share_sets_memory_utilization(
 def test_fastest_cpu_dtype_is_selected(tmp_path: Path, flags: str, dtype: str) -> None:
     (tmp_path / "cpuinfo").write_text(flags)
     assert _command.fastest_cpu_dtype(tmp_path / "cpuinfo") == dtype
+
+
+def test_server_receives_no_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    secrets = (
+        "AGENTRAFT_ENCRYPTION_KEY AGENTRAFT_SERVE_TOKENS AGENTRAFT_STORE ANTHROPIC_AUTH_TOKEN "
+        "AWS_SECRET_ACCESS_KEY HF_TOKEN OPENAI_API_KEY RAY_AUTH_TOKEN REDIS_URL VLLM_API_KEY"
+    ).split()
+    settings = ["CUDA_VISIBLE_DEVICES", "TOKENIZERS_PARALLELISM", "VLLM_MAX_TOKENS_PER_EXPERT"]
+    for name in secrets + settings:
+        monkeypatch.setenv(name, "marker")
+    monkeypatch.setenv("DATABASE", "postgres://ann:marker@localhost/shop")
+    environment = _command.serve_environment(EngineSettings(model="m"), tmp_path)
+    assert sorted(name for name, value in environment.items() if "marker" in value) == settings

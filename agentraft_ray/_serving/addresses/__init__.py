@@ -20,7 +20,7 @@ import os
 from pathlib import Path
 
 from agentraft_ray._serving.addresses.folders import FolderVersion
-from agentraft_ray._serving.addresses.hub import is_hub_id, resolve_on_hub
+from agentraft_ray._serving.addresses.hub import folder_address, is_hub_id, resolve_on_hub
 from agentraft_ray._serving.addresses.stores import (
     StoredVersion,
     cached_directory,
@@ -31,14 +31,22 @@ from agentraft_ray._serving.addresses.version import ModelVersion
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ModelVersion", "check_unused", "is_hub_id", "local_directory", "publish", "resolve"]
+__all__ = [
+    "ModelVersion",
+    "check_unused",
+    "folder_address",
+    "is_hub_id",
+    "local_directory",
+    "publish",
+    "resolve",
+]
 
 
 def resolve(address: str | os.PathLike[str], revision: str = "") -> ModelVersion:
     """Return the version of the model that is now at an address.
 
     Args:
-        address: A folder, a Hugging Face id, or the URL of an object store.
+        address: A folder, a Hugging Face id, or the URL of an object store. See `is_hub_id`.
         revision: For a Hugging Face id, a branch, tag or commit.
     """
     text = os.fspath(address)
@@ -48,9 +56,15 @@ def resolve(address: str | os.PathLike[str], revision: str = "") -> ModelVersion
         )
     if url := remote_url(text):
         return StoredVersion(url)
-    if is_hub_id(text):
+    if is_hub_id(address, revision):
         return resolve_on_hub(text, revision)
     path = Path(text.removeprefix("file://")).expanduser()
+    if not path.is_dir() and folder_address(text) != text:
+        raise InvalidConfig(
+            f"model must be an existing folder, got {path.absolute()}. To use the Hugging Face "
+            f"model {text} instead, name it as text, with a revision or in a working directory "
+            f"without the folder {path.parent}."
+        )
     if not path.is_dir():
         raise InvalidConfig(
             "model must be a folder on this machine, a Hugging Face id (owner/name) or the URL of "

@@ -16,16 +16,33 @@ from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 
-__all__ = ["is_hub_id", "resolve_on_hub"]
+__all__ = ["folder_address", "is_hub_id", "resolve_on_hub"]
 
 _TIMEOUT_S = 30.0
 _CONFIGS = ("config.json", "adapter_config.json")
 _HUB_ID = re.compile(r"\w[\w.-]*/[\w.-]+")
 
 
-def is_hub_id(address: str) -> bool:
-    """Return whether an address has the form owner/name, and is not an existing folder."""
-    return bool(_HUB_ID.fullmatch(address)) and not Path(address).is_dir()
+def is_hub_id(address: str | os.PathLike[str], revision: str = "") -> bool:
+    """Return whether an address is a text of the form owner/name that means no folder.
+
+    Anyone can publish under the name of a missing folder. A path object therefore always means a
+    folder. So does a text whose first part is a folder, unless it comes with a revision.
+    """
+    if not isinstance(address, str) or not _HUB_ID.fullmatch(address):
+        return False
+    folder = Path(address) if revision else Path(address).parent
+    return not folder.is_dir()
+
+
+def folder_address(folder: str | os.PathLike[str]) -> str:
+    """Return a path as a text that is no hub id in any working directory. A URL is unchanged.
+
+    >>> folder_address("models/teams"), folder_address("s3://models/teams")
+    ('./models/teams', 's3://models/teams')
+    """
+    text = os.fspath(folder)
+    return f"./{text}" if _HUB_ID.fullmatch(text) else text
 
 
 def resolve_on_hub(repository: str, revision: str) -> ModelVersion:

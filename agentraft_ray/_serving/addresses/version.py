@@ -30,17 +30,20 @@ _MODEL_FILES = (
     "*.tiktoken",
     "added_tokens.json",
     "bpe.codes",
-    "chat_template.j*",
+    "chat_template.jinja",
+    "chat_template.json",
     "merges.txt",
     "special_tokens_map.json",
     "tokenizer.json",
-    "vocab.*",
+    "vocab.json",
+    "vocab.txt",
     # The layers of sentence-transformers
     "modules.json",
     "[0-9]_*/config.json",
     "[0-9]_*/*.safetensors",
     # The layers of a trained classifier
-    "classifier/*",
+    "classifier/config.json",
+    "classifier/layers.safetensors",
 )
 
 
@@ -116,7 +119,7 @@ class ModelVersion(ABC):
 
     @property
     def model_files(self) -> list[str]:
-        """The names of the configuration, tokenizer and weight files, and of `classifier/*`."""
+        """The names of the configuration, tokenizer and weight files."""
         others = [name for name in self.sizes if is_model_file(name) and not _is_weight_file(name)]
         return sorted(others + self.weights)
 

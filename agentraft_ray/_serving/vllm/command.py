@@ -13,6 +13,7 @@ from pathlib import Path
 
 from agentraft_ray._serving.model_files import is_quantized
 from agentraft_ray._serving.settings import ENCODER_MODES, EngineSettings
+from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -124,7 +125,13 @@ def _is_eager(settings: EngineSettings) -> bool:
 
 def serve_environment(settings: EngineSettings, folder: Path) -> dict[str, str]:
     """Return the environment of a server. May write files to the server's private `folder`."""
-    environment = dict(os.environ)
+    # The server needs no secret, and renders the templates of a model that strangers may have made.
+    # Several of vLLM's own settings are named after tokens.
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if name.startswith("VLLM_") or not is_secret_variable(name, value)
+    }
     environment |= {
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",

@@ -39,6 +39,8 @@ _ALWAYS_REMAINING = (
     "Exports, reports, case files, files that steps used, and evaluations in other stores.",
     "Backups, earlier versions of S3 objects, and the memory of running processes.",
     "Data sent to models, tools, logs, telemetry or your own checkpoint store.",
+    "Models trained on the data, with their checkpoints and the digests of their training rows.",
+    "The reasoning of a shadow verifier, which the cluster keeps until it shuts down.",
 )
 
 

@@ -37,7 +37,7 @@ async def measure_verifier(
 
     Example::
 
-        report = await measure_verifier(TrainedVerifier("models/intents"), "labels.jsonl")
+        report = await measure_verifier(TrainedVerifier("./models/intents"), "labels.jsonl")
         print(report)
         report.plot("errors.svg")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass
@@ -118,7 +119,8 @@ class Checkpoints:
     def restore(self, target: Path) -> int:
         """Copy the latest complete checkpoint to a local folder, and return its number or 0."""
         names = self.destination.names(self.folder)
-        complete = [name for name in names if name.endswith(f"/{_COMPLETE}")]
+        mark = re.compile(rf"{self.folder}[0-9]{{9}}/{_COMPLETE}")
+        complete = list(filter(mark.fullmatch, names))
         if not complete:
             return 0
         prefix = max(complete).removesuffix(_COMPLETE)

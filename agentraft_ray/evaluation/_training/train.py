@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray._serving.addresses import resolve
+from agentraft_ray._serving.addresses import folder_address, resolve
 from agentraft_ray._serving.model_files import TRAINING_RECORD
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
@@ -127,13 +127,14 @@ async def train_verifier(
 
     Example::
 
-        result = await train_verifier("models/intents", batch="june", client=coordinator)
+        result = await train_verifier("./models/intents", batch="june", client=coordinator)
         print(result)
-        step = Step("sort", prompt, verifier=TrainedVerifier("models/intents"))
+        step = Step("sort", prompt, verifier=TrainedVerifier("./models/intents"))
 
     Args:
         out: A new folder, or the URL of an object store. It also holds the checkpoints, from which
-            an interrupted call resumes if it is repeated on the same data.
+            an interrupted call resumes if it is repeated on the same data. Everyone who can write
+            there must be trusted.
         batch: The names of batches, whose outputs, audits, known answers and reviews are used.
         files: The paths or URLs of files in the format of `read_cases`. Without files and batches,
             the data are the reviews of all finished runs.
@@ -171,7 +172,7 @@ async def train_verifier(
         field=field,
         inputs=_listed(inputs),
         method=method,
-        model=None if model is None else os.fspath(model),
+        model=folder_address(model) if isinstance(model, os.PathLike) else model,
         max_rows=max_rows,
         max_prompt_tokens=max_prompt_tokens,
         trust_verifiers=trust_verifiers,
@@ -220,7 +221,7 @@ async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
             async with store.connect() as client:
                 await mark_trained(client, data.outputs)
         await in_thread(destination.finish, job.folder)
-    return replace(result, address=settings.out)
+    return replace(result, address=folder_address(settings.out))
 
 
 @asynccontextmanager

@@ -104,7 +104,7 @@ def open_judge(
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
     name = os.fspath(model)
-    if is_remote and is_hub_id(name):
+    if is_remote and is_hub_id(model, revision):
         form = form_of(name)
         title = f"{name}@{revision}" if revision else name
         kind = "generate" if form else kind or "classify"

@@ -26,7 +26,7 @@ class TrainedVerifier(ModelVerifier):
     a GPU, with the same scores.
 
     Examples:
-        First run ``agentraft verifier train --batch june --out models/teams``. At a threshold of
+        First run ``agentraft verifier train --batch june --out ./models/teams``. At a threshold of
         0.5, the classifier rejects an output if it finds another class more probable. Here the
         step's model answers "billing", so the run waits for review.
 
@@ -35,13 +35,14 @@ class TrainedVerifier(ModelVerifier):
         >>> from agentraft_ray.verifier import TrainedVerifier
         >>> Team = Literal["billing", "delivery", "login"]
         >>> sort = llm("Choose the team: {text}", output=Team, model="openai:gpt-6-luna")
-        >>> verifier = TrainedVerifier("models/teams", pass_threshold=0.5)
+        >>> verifier = TrainedVerifier("./models/teams", pass_threshold=0.5)
         >>> step = Step("sort", sort, verifier=verifier)
         >>> wrap(step).run_sync(Task("Sort it", {"text": "The courier lost my parcel."})).status
         'waiting'
 
     Args:
-        model: The model's folder, Hugging Face id or object store URL.
+        model: The model's folder, Hugging Face id or object store URL. Start a relative folder
+            with ``./``, or pass a `Path`.
         pass_threshold: The lowest value of ``1 - score`` that passes. A higher value stops more
             outputs. By default, the model's stored threshold stops about 10 % of the right outputs.
         revision: For a Hugging Face id, a branch, tag or commit.

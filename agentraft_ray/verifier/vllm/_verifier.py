@@ -34,11 +34,11 @@ class VLLMVerifier(ModelVerifier):
     `TrainedVerifier` describes the verdicts of a trained classifier.
 
     Examples:
-        The folder `models/judge` contains an instruct model, which gets half of a GPU.
+        The folder `./models/judge` contains an instruct model, which gets half of a GPU.
 
         >>> from agentraft_ray import Step, Task, llm, wrap
         >>> from agentraft_ray.verifier import VLLMVerifier
-        >>> judge = VLLMVerifier("models/judge", rubric="Never promise a refund.", gpus=0.5)
+        >>> judge = VLLMVerifier("./models/judge", rubric="Never promise a refund.", gpus=0.5)
         >>> reply = llm("Answer this customer: {mail}", model="openai:gpt-6-luna")
         >>> task = Task("Answer the mail", {"mail": "My parcel is late."})
         >>> wrap(Step("reply", reply, verifier=judge)).run_sync(task).output
@@ -47,8 +47,8 @@ class VLLMVerifier(ModelVerifier):
 
     Args:
         model: The folder, Hugging Face id or object store URL of a model or LoRA adapter.
-            Defaults to AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names
-            another provider.
+            Start a relative folder with ``./``, or pass a `Path`. Defaults to
+            AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names another provider.
         mode: "classify" for a classifier whose labels are ``PASS`` and error classes, or
             "generate" for an instruct model. By default, the model's files decide.
         base_url: The address of a server that you run.
