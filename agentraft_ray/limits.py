@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
-from dataclasses import dataclass, fields, replace
+from dataclasses import field, dataclass, fields, replace
 from typing import Literal
 
 from agentraft_ray.errors import InvalidConfig
@@ -141,30 +141,13 @@ class Limits:
     Attributes:
         max_payload_bytes: The maximum encoded size of a task's inputs, a step's output, a call's
             result or a question.
-        max_step_calls: The maximum number of recorded calls in one attempt.
-        max_step_blocks: The maximum number of blocked or denied calls over all attempts of a step.
-            One more fails the step.
         max_step_threads: The maximum number of concurrent sync steps of the pipeline in each
             process or worker.
         max_rollbacks: The number of rollbacks in one run after which blame needs a human.
-        max_worker_losses: How often an attempt may lose its worker before the loss counts as an
-            error of the step.
-        max_claims: How often a run may be taken over without progress before it waits for an
-            operator.
-        max_verifier_faults: The number of consecutive verifier failures on one output after which
-            the run waits: for the verifier after an outage, and otherwise for a human.
         verifier_timeout_s: The time limit for one verdict. The default rises to twice the time
             limit of a judge's request, such as on the flex tier.
-        verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each
-            further failure.
-        verifier_wait_s: The longest pause requested by a verifier that `run` waits through. It
-            returns a waiting result for longer ones.
         verifier_park_retry_s: The interval at which a submitted run that waits for a verifier calls
             it again.
-        outage_retry_s: How long a call retries an unavailable service in place before its step is
-            suspended.
-        replay_idle_s: How long a replay waits for the step to request the next recorded call before
-            skipping it.
         retention_s: How long finished runs stay in the store. Like the next two fields, it is
             recorded when a run or batch is submitted.
         archive_retention_s: How long finished runs are kept if the store has an archive. 0 means
@@ -180,19 +163,10 @@ class Limits:
     """
 
     max_payload_bytes: int = 8 * 1024 * 1024
-    max_step_calls: int = 10_000
-    max_step_blocks: int = 10
     max_step_threads: int = 4_096
     max_rollbacks: int = 8
-    max_worker_losses: int = 3
-    max_claims: int = 3
-    max_verifier_faults: int = 3
     verifier_timeout_s: float = 120.0
-    verifier_retry_delay_s: float = 0.5
-    verifier_wait_s: float = 120.0
     verifier_park_retry_s: float = 30.0
-    outage_retry_s: float = 60.0
-    replay_idle_s: float = 2.0
 
     retention_s: int = 7 * 24 * 3600
     archive_retention_s: int = 0
@@ -200,16 +174,38 @@ class Limits:
     store_wait_s: float = 30.0
     lease_ttl_s: float = 10.0
 
+    # The fields below are private. Only tests change them.
+    # The recorded calls in one attempt.
+    _max_step_calls: int = field(default=10_000, repr=False)
+    # The blocked or denied calls over all attempts of a step. One more fails the step.
+    _max_step_blocks: int = field(default=10, repr=False)
+    # How often an attempt may lose its worker before the loss counts as an error of the step.
+    _max_worker_losses: int = field(default=3, repr=False)
+    # How often a run may be taken over without progress before it waits for an operator.
+    _max_claims: int = field(default=3, repr=False)
+    # The consecutive verifier failures on one output after which the run waits: for the verifier
+    # after an outage, and otherwise for a human.
+    _max_verifier_faults: int = field(default=3, repr=False)
+    # The delay after a verifier's first failure. It doubles after each further failure.
+    _verifier_retry_delay_s: float = field(default=0.5, repr=False)
+    # The longest pause of a verifier that `run` waits through, instead of returning "waiting".
+    _verifier_wait_s: float = field(default=120.0, repr=False)
+    # How long a call retries an unavailable service in place before its step is suspended.
+    _outage_retry_s: float = field(default=60.0, repr=False)
+    # How long a replay waits for the step to request the next recorded call before skipping it.
+    _replay_idle_s: float = field(default=2.0, repr=False)
+
     def __post_init__(self) -> None:
-        counts = ("max_step_blocks", "max_rollbacks", "max_worker_losses")
         _check_numbers(
             self,
             may_be_zero={
-                *counts,
-                "verifier_retry_delay_s",
-                "verifier_wait_s",
-                "outage_retry_s",
+                "max_rollbacks",
                 "archive_retention_s",
+                "_max_step_blocks",
+                "_max_worker_losses",
+                "_verifier_retry_delay_s",
+                "_verifier_wait_s",
+                "_outage_retry_s",
             },
         )
         ceilings = dict.fromkeys(
@@ -226,9 +222,9 @@ class Limits:
 def changed_limits(limits: Limits) -> dict[str, int | float]:
     """Return the fields that differ from their defaults."""
     return {
-        field.name: value
-        for field in fields(limits)
-        if (value := getattr(limits, field.name)) != field.default
+        item.name: value
+        for item in fields(limits)
+        if (value := getattr(limits, item.name)) != item.default
     }
 
 
@@ -258,9 +254,9 @@ class RateLimit:
 
     def __post_init__(self) -> None:
         given = {
-            field.name: value
-            for field in fields(self)
-            if (value := getattr(self, field.name)) is not None
+            item.name: value
+            for item in fields(self)
+            if (value := getattr(self, item.name)) is not None
         }
         if not given:
             raise InvalidConfig(
@@ -305,23 +301,23 @@ class ProviderLimits:
 
 
 def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str]) -> None:
-    for field in fields(limits):
-        value = getattr(limits, field.name)
-        is_integer = field.type == "int"
+    for item in fields(limits):
+        value = getattr(limits, item.name)
+        is_integer = item.type == "int"
         is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(
             value, bool
         )
         if (
             not is_number
             or not 0 <= value < math.inf
-            or (value == 0 and field.name not in may_be_zero)
+            or (value == 0 and item.name not in may_be_zero)
         ):
-            sign = "non-negative" if field.name in may_be_zero else "positive"
+            sign = "non-negative" if item.name in may_be_zero else "positive"
             kind = ("integer" if is_integer else "number") + (
-                " (seconds)" if field.name.endswith("_s") else ""
+                " (seconds)" if item.name.endswith("_s") else ""
             )
             raise InvalidConfig(
-                f"{type(limits).__name__}.{field.name} must be a {sign} {kind}, got {value!r}."
+                f"{type(limits).__name__}.{item.name} must be a {sign} {kind}, got {value!r}."
             )
 
 

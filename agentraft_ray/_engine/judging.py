@@ -248,4 +248,4 @@ def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:
     if not any(wait.kind == "verifier" for wait in state.parked or ()):
         return False
     waited_s = time.time() - state.parked_at
-    return wait_s > limits.verifier_wait_s or waited_s > state.plan.policies.outage_timeout_s
+    return wait_s > limits._verifier_wait_s or waited_s > state.plan.policies.outage_timeout_s

@@ -649,10 +649,10 @@ class StepJournal:
                 "the context that is passed to that step."
             )
         self._count += 1
-        if self._count > (limit := execution.limits.max_step_calls):
+        if self._count > (limit := execution.limits._max_step_calls):
             message = (
-                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, "
-                "split it, or raise Limits.max_step_calls."
+                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, or "
+                "move parts of its work into child runs."
             )
             raise NonRetryableError(message)
         execution.note_call()

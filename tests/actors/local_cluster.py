@@ -81,7 +81,7 @@ QUICK = Timings(
     breakers=BreakerTimings(report_s=0.01, max_age_s=0.05, retry_s=0.02),
 )
 LIMITS = Limits(
-    lease_ttl_s=5.0, store_wait_s=5.0, verifier_park_retry_s=0.05, verifier_retry_delay_s=0.005
+    lease_ttl_s=5.0, store_wait_s=5.0, verifier_park_retry_s=0.05, _verifier_retry_delay_s=0.005
 )
 
 _incarnation: contextvars.ContextVar[_Incarnation | None] = contextvars.ContextVar(

@@ -80,7 +80,7 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
 async def test_invariants_hold_under_kills_losses_and_delays(start: Start, seed: int) -> None:
     chance = random.Random(seed)
     limits = replace(
-        LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), max_claims=1_000, max_worker_losses=50
+        LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), _max_claims=1_000, _max_worker_losses=50
     )
     cluster = await start(
         coordinators=2,

@@ -26,7 +26,7 @@ from tests.actors.local_cluster import LIMITS, QUICK, until
 pytestmark = pytest.mark.server
 
 PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_connections=4)
-WAITS = replace(LIMITS, max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
+WAITS = replace(LIMITS, _max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
 
 
 @pytest.fixture(autouse=True)

@@ -260,7 +260,7 @@ def store_limit(name: str) -> Callable[[DeploymentSpec], Any]:
 
 FAILS_FAST = {"on_breaker_open": "fail"}
 OPENS_FAST = {"failure_threshold": 3}
-NO_PAUSE = {"verifier_retry_delay_s": 0.0}
+NO_PAUSE = {"_verifier_retry_delay_s": 0.0}
 HTTP = "serve/test_http_api.py"
 TOO_MUCH = ShownBy(HTTP, "test_size_and_run_limits_are_enforced")
 PROXY = ShownBy(HTTP, "test_proxy_header_identifies_user")
@@ -378,13 +378,13 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "max_payload_bytes": Runs(
             accepts_a_large_output, limits(max_payload_bytes=1_000), False, None
         ),
-        "max_step_calls": Runs(accepts_three_calls, limits(max_step_calls=2), False, True),
+        "_max_step_calls": Runs(accepts_three_calls, limits(_max_step_calls=2), False, True),
         "max_rollbacks": Runs(
             first_output_after_blame, limits(max_rollbacks=0), "reviewed", "ran again"
         ),
-        "max_verifier_faults": Runs(
+        "_max_verifier_faults": Runs(
             calls_of_a_failing_verifier,
-            limits(max_verifier_faults=2, **NO_PAUSE),
+            limits(_max_verifier_faults=2, **NO_PAUSE),
             2,
             3,
             limits(**NO_PAUSE),
@@ -392,33 +392,33 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "verifier_timeout_s": Runs(
             calls_of_a_hanging_verifier, limits(verifier_timeout_s=0.5, **NO_PAUSE), 2, None
         ),
-        "verifier_retry_delay_s": Runs(
-            pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None
+        "_verifier_retry_delay_s": Runs(
+            pauses_after_a_fault, limits(_verifier_retry_delay_s=0.6), True, None
         ),
-        "max_step_blocks": ShownBy(
+        "_max_step_blocks": ShownBy(
             "worker/effects/test_guards.py",
             "test_limit_on_blocked_calls_counts_all_attempts_of_a_step",
         ),
         "max_step_threads": ShownBy(
             "actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"
         ),
-        "max_worker_losses": here("test_worker_loss_beyond_max_worker_losses_fails_the_step"),
-        "max_claims": ShownBy(
+        "_max_worker_losses": here("test_worker_loss_beyond_max_worker_losses_fails_the_step"),
+        "_max_claims": ShownBy(
             "engine/test_fork_resume.py",
             "test_repeated_crashes_without_progress_mark_run_as_poisoned",
         ),
-        "verifier_wait_s": ShownBy(
+        "_verifier_wait_s": ShownBy(
             "providers/test_runs.py", "test_submitted_run_resumes_after_rate_limit"
         ),
         "verifier_park_retry_s": ShownBy(
             "engine/test_edge_cases.py",
             "test_submitted_run_retries_failed_verifier_after_delay",
         ),
-        "outage_retry_s": ShownBy(
+        "_outage_retry_s": ShownBy(
             "worker/journal/test_outages.py",
             "test_long_outage_suspends_the_step_after_its_other_calls",
         ),
-        "replay_idle_s": ShownBy(
+        "_replay_idle_s": ShownBy(
             "worker/journal/test_order.py",
             "test_replay_waits_for_a_timeout_that_covers_several_calls",
         ),
@@ -716,7 +716,7 @@ async def test_worker_loss_beyond_max_worker_losses_fails_the_step(
     client = await cluster.client()
     run = await client.submit(
         client.host(
-            [Step("a", hangs_once, max_retries=0)], limits=Limits(max_worker_losses=allowed)
+            [Step("a", hangs_once, max_retries=0)], limits=Limits(_max_worker_losses=allowed)
         ),
         "run",
     )
@@ -796,7 +796,7 @@ def test_retention_variable_applies_together_with_other_limits(
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", "7")
     assert [
         retention_s(**item)
-        for item in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))
+        for item in (limits(_max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))
     ] == [7, 7, 8]
 
 
@@ -839,8 +839,8 @@ def test_store_object_must_have_the_store_limits(name: str) -> None:
 
 
 def test_run_limit_set_only_on_the_store_is_rejected() -> None:
-    with pytest.raises(InvalidConfig, match=r"Limits.max_step_calls must be passed to wrap"):
-        wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(limits=Limits(max_step_calls=7)))
+    with pytest.raises(InvalidConfig, match=r"Limits._max_step_calls must be passed to wrap"):
+        wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(limits=Limits(_max_step_calls=7)))
 
 
 @pytest.mark.parametrize(

@@ -226,7 +226,7 @@ async def test_broken_verifier_pauses_the_batch() -> None:
     def broken(_: object) -> VerificationResult:
         return VerificationResult.fault("no verdict", failure=NO_KEY)
 
-    limits = Limits(verifier_retry_delay_s=0)
+    limits = Limits(_verifier_retry_delay_s=0)
     async with coordinator_of(
         *Shop().steps(), verifier=CallableVerifier(broken), limits=limits
     ) as coordinator:
@@ -254,7 +254,7 @@ async def test_blocked_row_is_released_after_other_process_retries_it(
         return found
 
     monkeypatch.setattr("agentraft_ray.batch._driver.undecided", undecided_during_a_try)
-    limits = Limits(verifier_retry_delay_s=0, verifier_park_retry_s=3600)
+    limits = Limits(_verifier_retry_delay_s=0, verifier_park_retry_s=3600)
     first, other = (
         coordinator_of(
             *Shop().steps(), store=store, verifier=CallableVerifier(broken), limits=limits

@@ -259,7 +259,7 @@ async def test_waiting_output_of_a_dependent_is_kept(office: Office) -> None:
 
 @pytest.mark.parametrize("verifier", [doubts, lambda output: 1 / (200 - output) > 0])
 async def test_waiting_output_before_the_new_check_is_kept(office: Office, verifier: Any) -> None:
-    limits = Limits(verifier_retry_delay_s=0.001)
+    limits = Limits(_verifier_retry_delay_s=0.001)
     read, book = office.steps(verifier, max_retries=0)
     await (await office.open([read, book], limits=limits)).run()
     checked = Step("book", office.book, verifier=office.counted("new"))
@@ -336,7 +336,7 @@ async def test_rejection_has_fresh_retries(office: Office) -> None:
 async def test_check_that_raises_is_no_pass(office: Office) -> None:
     await office.run(office.steps())
     steps = office.steps(lambda output: 1 / (200 - output) > 0)
-    await (await office.open(steps, limits=Limits(max_verifier_faults=1))).retry(stale=True)
+    await (await office.open(steps, limits=Limits(_max_verifier_faults=1))).retry(stale=True)
     assert (await office.results(), office.calls) == (["booked 10", "waiting"], {})
 
 

@@ -447,7 +447,7 @@ async def test_plan_lists_the_effects_of_its_rows_and_one_option_answers_for_all
             raise NonRetryableError("a bug")
         return amount
 
-    limits = Limits(replay_idle_s=0.05)
+    limits = Limits(_replay_idle_s=0.05)
     async with coordinator_of(Step("pay", step, max_retries=0), limits=limits) as coordinator:
         batch = batch_of(coordinator, amounts(0, 10, 20, 30))
         await batch.run()

@@ -240,7 +240,7 @@ async def test_invalid_blame_lists_the_ancestors(ledger: Ledger, name: str, is_c
 
     total = ledger.step("total", verifier=accuse) if is_check else Step("total", accuse)
     steps = ledger.step("aside"), ledger.step("read", after=()), total, ledger.step("later")
-    result = await ledger.run(*steps, limits=Limits(max_verifier_faults=1, verifier_wait_s=0.001))
+    result = await ledger.run(*steps, limits=Limits(_max_verifier_faults=1, _verifier_wait_s=0.001))
     assert "Valid names: read." in result.error
     assert not result.rollbacks
 

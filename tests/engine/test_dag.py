@@ -29,7 +29,7 @@ from agentraft_ray.errors import InvalidPipeline
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, **options: Any) -> RunResult:

@@ -51,7 +51,7 @@ from tests.decisions import decision_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 class FunctionVerifier(Verifier):
@@ -433,7 +433,7 @@ async def test_waiting_run_survives_store_outage() -> None:
 async def test_submitted_run_retries_failed_verifier_after_delay() -> None:
     answers = iter([VerificationResult.fault("401", failure=VerifierFault(FaultKind.AUTH))] * 4)
     verifier = FunctionVerifier(lambda request: next(answers, VerificationResult.ok()))
-    limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
+    limits = Limits(_verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
     async with (
         wrap(Pipeline([lambda ctx: 1]), verifier=verifier, limits=limits) as coordinator,
         asyncio.timeout(5),
@@ -636,7 +636,7 @@ async def test_uncached_outputs_are_read_without_blocking_event_loop(
         return f"{ctx.attempt}{ctx.step_name * size}"
 
     store = NeverBlocks()
-    limits = Limits(verifier_retry_delay_s=0.001)
+    limits = Limits(_verifier_retry_delay_s=0.001)
     steps = [
         Step(name, step, after=after) for name, after in (("a", ()), ("x", ()), ("b", ("a", "x")))
     ]

@@ -277,7 +277,7 @@ async def test_keyed_retry_keeps_entity() -> None:
 async def test_keyed_retry_loses_verdicts_after_another_effect() -> None:
     shop = Shop()
     shop.before_paying.append(raising(HttpError(503)))
-    async with shop.open(limits={"outage_retry_s": 0}, outage_timeout_s=0.01) as coordinator:
+    async with shop.open(limits={"_outage_retry_s": 0}, outage_timeout_s=0.01) as coordinator:
         assert (await coordinator.run(ticket("first", keyed=True))).is_parked
         assert_waits_for(await coordinator.run(ticket("second")), "first")
         await coordinator.release("second")

@@ -43,7 +43,7 @@ from tests.protocol.scripted_runs import ScriptedRun
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, task: Task | None = None, **options: Any) -> RunResult:

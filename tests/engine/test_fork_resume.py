@@ -312,12 +312,12 @@ async def test_duplicate_submit_creates_one_run() -> None:
 
 async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
     chain = Chain()
-    for _ in range(Limits().max_claims):
+    for _ in range(Limits()._max_claims):
         await chain.crashed("bc")
     result = await chain.coordinator("bc").resume("r")
     assert result.status == "waiting"
     assert "poisoned" in (result.error or "")
-    assert chain.calls == ["b"] * Limits().max_claims
+    assert chain.calls == ["b"] * Limits()._max_claims
     chain.block = False
     assert (await chain.coordinator("bc").resume("r")).success, (
         "a manual resume restarts a poisoned run"

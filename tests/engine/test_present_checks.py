@@ -29,7 +29,7 @@ from tests.verifier.scripted_models import Model, judge, verdict_json
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 TASK = Task("Work", id="r")
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 def coordinator_of(*steps: Step, **options: Any) -> Any:
@@ -228,7 +228,7 @@ async def test_failing_check_sends_the_output_to_the_inbox(check: Any, in_child:
 
 @pytest.mark.slow
 async def test_hanging_check_sends_the_output_to_the_inbox() -> None:
-    limits = Limits(verifier_timeout_s=10, max_verifier_faults=1)
+    limits = Limits(verifier_timeout_s=10, _max_verifier_faults=1)
     coordinator = coordinator_of(Step("s", lambda ctx: "text", verifier=hangs), limits=limits)
     await coordinator.run(TASK)
     assert "could not run" in await shown(coordinator)

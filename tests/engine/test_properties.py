@@ -35,7 +35,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 BAD = [error_type for error_type in ErrorType if error_type is not ErrorType.NONE]
 
 

@@ -278,7 +278,7 @@ async def test_verdict_that_waits_too_long_is_requested_again(
         ).run(Task("go"))
     )
     await until(
-        lambda: granted.requested > 1 + Limits().max_verifier_faults,
+        lambda: granted.requested > 1 + Limits()._max_verifier_faults,
         "the verdict has been requested several times",
     )
     release()

@@ -37,7 +37,7 @@ WHY, HINT, EVIDENCE = (
     ("1,249.50", "line 3"),
 )
 REMARKS: dict[str, Any] = {"reasoning": WHY, "hint": HINT, "evidence": EVIDENCE}
-NO_DELAY = Limits(verifier_retry_delay_s=0.0)
+NO_DELAY = Limits(_verifier_retry_delay_s=0.0)
 
 
 def share(row: dict[str, int]) -> float:

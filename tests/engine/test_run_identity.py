@@ -51,7 +51,7 @@ RUNTIME_SETTINGS: dict[str, dict[str, Any]] = {
     },
     "what is kept": {"keep_rejected": True},
     "no people": {"on_undecided": "fail"},
-    "limits": {"limits": Limits(verifier_timeout_s=9.0, max_worker_losses=1)},
+    "limits": {"limits": Limits(verifier_timeout_s=9.0, _max_worker_losses=1)},
     "the steps' own": {"pipeline": steps(max_retries=5, max_errors=1, timeout_s=60.0)},
 }
 

@@ -252,6 +252,6 @@ async def test_retry_after_an_uncaught_timeout_continues_the_child() -> None:
             return await ctx.run(child)
 
     step = Step("ship", ship, max_retries=1)
-    async with coordinator_for(step, limits={"replay_idle_s": 600}) as coordinator:
+    async with coordinator_for(step, limits={"_replay_idle_s": 600}) as coordinator:
         assert (await coordinator.run(TASK)).output == "R-1"
     assert bank.paid == [9]

@@ -32,7 +32,7 @@ from tests.verifier.scripted_models import Model, judge, until, verdict_json
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 

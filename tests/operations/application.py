@@ -66,7 +66,7 @@ class Application:
             store=self._process.store,
             max_retries=1,
             failure_threshold=1_000,
-            limits=Limits(replay_idle_s=idle_s, lease_ttl_s=600, max_claims=100),
+            limits=Limits(_replay_idle_s=idle_s, lease_ttl_s=600, _max_claims=100),
         )
 
     async def _verify(self, request: VerifyInput) -> VerificationResult:

@@ -150,7 +150,7 @@ class Payouts:
             verifier=CallableVerifier(verify, version=release.verifier),
             store=process.store,
             failure_threshold=1_000,
-            limits=Limits(replay_idle_s=0.01, lease_ttl_s=600, max_claims=100),
+            limits=Limits(_replay_idle_s=0.01, lease_ttl_s=600, _max_claims=100),
         )
 
     async def in_process(

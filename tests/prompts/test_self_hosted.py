@@ -135,7 +135,7 @@ async def test_measurements_wait_for_voters_with_their_own_options(
     monkeypatch.setattr(_chat, "_READY_WAIT_S", 0.001)
     monkeypatch.chdir(tmp_path)  # The models' names and the task's id seed the injected faults.
     large = instruct(Path("large"))
-    step, limits = vote_of(Path(base.name), large), Limits(outage_retry_s=0)
+    step, limits = vote_of(Path(base.name), large), Limits(_outage_retry_s=0)
     if action == "evaluate":
         task = Task("", TASK.inputs, id="oslo")
         report = await evaluate(step, [task], limits=limits, faults=["changed_name"])

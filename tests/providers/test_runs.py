@@ -30,7 +30,7 @@ from tests.providers.helpers import breaker_state, verifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
-QUICK = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
+QUICK = Limits(_verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
 
 
 class Steps:
@@ -144,7 +144,7 @@ async def test_submitted_run_resumes_after_rate_limit(
     monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
-    limits = Limits(verifier_wait_s=0.01, verifier_park_retry_s=3600.0)
+    limits = Limits(_verifier_wait_s=0.01, verifier_park_retry_s=3600.0)
     async with steps.coordinator(server, limits=limits) as coordinator:
         handle = await coordinator.submit(Task("t", id="run"))
         async with asyncio.timeout(20):
@@ -239,7 +239,7 @@ async def test_open_breaker_is_shared_and_spares_other_providers(
         Reply(status=500) if asked.provider == "openai" and is_down[0] else Reply(verdict=PASS)
     )
     provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, max_connections=1)
-    limits = Limits(verifier_retry_delay_s=0.001, max_verifier_faults=1_000)
+    limits = Limits(_verifier_retry_delay_s=0.001, _max_verifier_faults=1_000)
     down = Steps()
     endpoint = verifier(server, "openai")._config.endpoint
     async with (

@@ -25,7 +25,7 @@ checked = Pipeline([amount, Step("reply", reply, verifier=promises_nothing)], "t
 if __name__ == "__main__":
     folder, pipeline = sys.argv[1:]
     with Cluster.auto() as cluster:
-        limits = Limits(verifier_retry_delay_s=0.01)
+        limits = Limits(_verifier_retry_delay_s=0.01)
         coordinator = wrap(f"tests.ray.nightly_job:{pipeline}", cluster=cluster, limits=limits)
         batch = coordinator.batch(f"{folder}/in/", name="tickets", id_column="id", columns=["text"])
         if batch.plan().stale:

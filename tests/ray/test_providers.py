@@ -54,7 +54,7 @@ async def test_runs_wait_out_provider_rate_limit_and_continue(cluster: Cluster) 
             name="limited",
         )
         coordinator = wrap(
-            pipeline, verifier=verifier, cluster=cluster, limits=Limits(max_verifier_faults=1)
+            pipeline, verifier=verifier, cluster=cluster, limits=Limits(_max_verifier_faults=1)
         )
         runs = (
             coordinator.run(Task(city, id=f"limited-{city}-{time.time_ns()}")) for city in CITIES

@@ -80,7 +80,7 @@ def test_reviewer_sees_all_findings_and_a_repaired_check_ends_the_wait(
     judge = CallableVerifier(lambda request: request.output in table.read_text(), "judge")
     judge.is_judge = True
     step = Step("country", lambda ctx: "Germany", verifier=[looks_up, judge])
-    coordinator = wrap(step, cluster=cluster, limits=Limits(max_verifier_faults=1))
+    coordinator = wrap(step, cluster=cluster, limits=Limits(_max_verifier_faults=1))
     batch = coordinator.batch([{"id": 1}], name=uuid.uuid4().hex, id_column="id", goal="Read")
     assert [batch.run().waiting for _ in range(2)] == [1, 1]
     [row] = batch.rows()

@@ -42,7 +42,7 @@ from tests.verifier.vllm.test_vllm import request
 
 pytestmark = pytest.mark.ray
 
-SHORT = Limits(verifier_timeout_s=8, max_verifier_faults=1)
+SHORT = Limits(verifier_timeout_s=8, _max_verifier_faults=1)
 
 
 @pytest.fixture(scope="module")
@@ -136,7 +136,7 @@ def test_generator_shares_the_only_gpu_with_its_judge_and_survives_its_node(
     with pytest.raises(InvalidConfig, match="must fit the cluster together"):
         wrap(step, verifier=rejecting("apple"), cluster=cluster)
 
-    options = {"verifier": judge, "limits": Limits(outage_retry_s=0), "cluster": cluster}
+    options = {"verifier": judge, "limits": Limits(_outage_retry_s=0), "cluster": cluster}
     rows = [{"text": f"Oslo {n}"} for n in range(6)]
     batch = wrap(step, **options).batch(rows, name="cities")
     with ThreadPoolExecutor() as threads:

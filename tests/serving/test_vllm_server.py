@@ -105,7 +105,7 @@ async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
         "call": step_with_a_verified_call(verifier, timeout_s=2),
         "guard": guarded_step(verifier, timeout_s=2),
     }[place]
-    limits = Limits(verifier_timeout_s=3, max_verifier_faults=1)
+    limits = Limits(verifier_timeout_s=3, _max_verifier_faults=1)
     with mock.patch.object(_server, "not_ready", wraps=_server.not_ready) as outages:
         async with wrap(
             step, verifier=RulesVerifier(), max_retries=0, limits=limits, store="memory"

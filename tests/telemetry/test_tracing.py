@@ -33,7 +33,7 @@ from tests.spans import Spans, recorded
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 @pytest.fixture

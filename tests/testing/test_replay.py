@@ -129,7 +129,7 @@ async def test_check_replay_detects_argument_that_changes_on_replay() -> None:
         return "done"
 
     with pytest.raises(AssertionError, match="extra calls: 'search'"):
-        await check_replay(coordinator_for(look_up, limits=Limits(replay_idle_s=0.05)), TASK)
+        await check_replay(coordinator_for(look_up, limits=Limits(_replay_idle_s=0.05)), TASK)
 
 
 async def test_check_replay_detects_call_that_mutates_step_state() -> None:
@@ -195,5 +195,5 @@ async def test_recorded_call_may_not_repeat_its_side_effects() -> None:
 
     with pytest.raises(AssertionError, match="extra side effects: 'read'"):
         await check_replay(
-            coordinator_for(step, limits=Limits(replay_idle_s=0.05)), TASK, side_effects=log
+            coordinator_for(step, limits=Limits(_replay_idle_s=0.05)), TASK, side_effects=log
         )

@@ -21,7 +21,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.verifier import CallableVerifier
 
-LIMITS = Limits(replay_idle_s=0.2)
+LIMITS = Limits(_replay_idle_s=0.2)
 TASK = Task("Do the work", id="r")
 
 

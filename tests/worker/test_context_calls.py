@@ -788,7 +788,7 @@ async def test_step_fails_when_it_exceeds_max_step_calls() -> None:
         while True:
             await ctx.call(tools.pay, 5, name="pay")
 
-    result = await tools.run(Step("agent", agent), limits=Limits(max_step_calls=20))
+    result = await tools.run(Step("agent", agent), limits=Limits(_max_step_calls=20))
     assert "more than 20 calls" in (result.error or "")
     assert len(tools.used) == 20
 

@@ -35,7 +35,7 @@ from agentraft_ray.taxonomy import MAX_HINT_CHARS, VerdictKind
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-QUICK = Limits(verifier_retry_delay_s=0.001)
+QUICK = Limits(_verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, **options: Any) -> RunResult:
@@ -399,7 +399,7 @@ async def test_verifier_fault_neither_passes_nor_uses_a_retry(answer: Any) -> No
     assert result.error is not None
     assert [wait.summary for wait in result.waits] == ["rejected:a: could not run"]
     assert len(calls) == 1
-    assert function_verifier.calls == QUICK.max_verifier_faults
+    assert function_verifier.calls == QUICK._max_verifier_faults
     assert nothing_is_left()
 
 
@@ -426,7 +426,7 @@ async def test_run_resumes_after_verifier_recovers_without_rerunning_step() -> N
 
 async def test_hanging_verifier_is_retried_before_run_waits() -> None:
     function_verifier = FunctionVerifier(lambda request: asyncio.sleep(60))
-    limits = Limits(verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, max_verifier_faults=2)
+    limits = Limits(_verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, _max_verifier_faults=2)
     async with asyncio.timeout(5):
         result = await wrap(
             Pipeline([Step("a", lambda ctx: 1)]), verifier=function_verifier, limits=limits

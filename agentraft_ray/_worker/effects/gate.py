@@ -73,16 +73,15 @@ class Gate:
         return scope
 
     async def count_block(self, event: CallEvent) -> None:
-        """Count a blocked or refused call, and fail the step if it exceeds `max_step_blocks`."""
+        """Count a blocked or refused call, and fail the step if it has had too many."""
         execution = self._execution
-        limit = self._execution.limits.max_step_blocks
+        limit = self._execution.limits._max_step_blocks
         if next(self._blocks) <= limit:
             return
         assert event.check is not None
         message = (
             f"step {execution.host.ctx.step_name!r} had more than {limit} blocked or refused "
-            f"calls, most recently of {event.check.tool!r}. See result.blocked for the reasons, "
-            "or raise Limits.max_step_blocks."
+            f"calls, most recently of {event.check.tool!r}. See result.blocked for the reasons."
         )
         await execution.request(event)
         await execution.abort_with(NonRetryableError(message))

@@ -475,9 +475,9 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         arguments=decode_output(recorded.data) if recorded and recorded.data else {},
     )
     deadline_s = time.monotonic() + call.execution.outage_timeout_s
-    for attempt in range(limits.max_verifier_faults):
+    for attempt in range(limits._max_verifier_faults):
         if attempt:
-            await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
+            await asyncio.sleep(limits._verifier_retry_delay_s * 2.0 ** (attempt - 1))
         with unmetered(), assigned(around_model_waits, call.execution.clock_stopped):
             verdict = await ask_when_ready(verifier, request, deadline_s - time.monotonic())
         call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result

@@ -230,7 +230,7 @@ class Execution:
         expected = [entry for path, entry in self._entries.items() if path not in self._unordered]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
         self.outage_timeout_s = outage_timeout_s
-        self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
+        self._max_outage_wait_s = min(limits._outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
         # Calls in progress, with the number of tasks that work on each.
         self._open: dict[Scope, int] = {}
@@ -292,7 +292,7 @@ class Execution:
     def idle_limit_s(self) -> float:
         """Return the seconds that a replay waits for the step to make the next recorded call."""
         is_busy = not self._running.isdisjoint(self._innermost_calls())
-        return self.limits.replay_idle_s * (_BUSY_IDLE_FACTOR if is_busy else 1)
+        return self.limits._replay_idle_s * (_BUSY_IDLE_FACTOR if is_busy else 1)
 
     def _innermost_calls(self) -> set[Scope]:
         calls = set(self._open)
@@ -384,7 +384,7 @@ class Execution:
             else:
                 # The timeout may have started at any point of the recorded execution.
                 wait_s = record.elapsed_s or 0.0
-            wait_s += self.limits.replay_idle_s
+            wait_s += self.limits._replay_idle_s
             # The recorded duration may include an outage, which did not count toward the timeout.
             with (
                 nullcontext() if is_late else self._order.held(),
@@ -861,7 +861,7 @@ class Execution:
         self._consider_suspending()
         try:
             if len(self._paused) == 1:
-                await self.sleep(self.limits.replay_idle_s * _BUSY_IDLE_FACTOR)
+                await self.sleep(self.limits._replay_idle_s * _BUSY_IDLE_FACTOR)
                 self._warn_not_suspended()
             await self.stop()
         finally:

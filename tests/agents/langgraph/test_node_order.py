@@ -50,6 +50,6 @@ async def test_outage_after_parallel_nodes_keeps_their_order(place: str) -> None
         return await ctx.run(step, TASK, returns=list[str])
 
     top = Step("delegate", delegate, children=[step]) if place == "child" else step
-    async with wrap(top, store="memory", limits=Limits(replay_idle_s=30)) as coordinator:
+    async with wrap(top, store="memory", limits=Limits(_replay_idle_s=30)) as coordinator:
         assert (await coordinator.run(TASK)).error is None
     assert orders == [["second", "first"]] * (3 if place == "vote" else 2)

@@ -57,7 +57,7 @@ def test_only_the_current_time_is_removed() -> None:
 
 
 async def test_edited_first_message_without_an_effect(shop: Shop) -> None:
-    loop, shop.limits = loops.chat(shop), Limits(replay_idle_s=0.05)
+    loop, shop.limits = loops.chat(shop), Limits(_replay_idle_s=0.05)
     result = await shop.crash(versions(lambda _: loop(GOAL), lambda _: loop("order-2")), 2)
     assert (result.output, shop.paid) == ("Refunded order-2.", ["order-2"])
     assert kinds(shop) == "model model effect model"
@@ -68,7 +68,7 @@ async def test_edited_first_message_without_an_effect(shop: Shop) -> None:
 async def test_edited_first_message_after_an_effect_asks(
     shop: Shop, answer: str | None, is_same_refund: bool
 ) -> None:
-    loop, shop.limits = loops.chat(shop), Limits(replay_idle_s=0.05)
+    loop, shop.limits = loops.chat(shop), Limits(_replay_idle_s=0.05)
     refund, asked = shop.tools["refund"], list[str]()
     if is_same_refund:
         shop.tools["refund"] = lambda order, amount: refund(order, 5)
@@ -98,7 +98,7 @@ async def test_answer_applies_to_the_response_that_the_human_saw(shop: Shop) -> 
 async def test_parallel_conversations_with_timestamps(shop: Shop, orders: str) -> None:
     loop, shop.rejections = loops.async_responses(shop), 1
     if orders == "11":
-        shop.limits = Limits(replay_idle_s=0.05)
+        shop.limits = Limits(_replay_idle_s=0.05)
 
     @recorded
     async def step(ctx: StepContext) -> list[str]:

@@ -33,7 +33,7 @@ from tests.conformance.agents._world import Observations, World
 
 __all__ = ["ConformanceReport", "check_agent"]
 
-_LIMITS = Limits(max_claims=1_000, max_worker_losses=1_000)
+_LIMITS = Limits(_max_claims=1_000, _max_worker_losses=1_000)
 
 
 @dataclass

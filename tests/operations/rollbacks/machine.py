@@ -145,7 +145,7 @@ class Payables:
             store=process.store,
             verifier=self.verifier(),
             failure_threshold=1_000,
-            limits=Limits(replay_idle_s=0.01, lease_ttl_s=600, max_claims=100),
+            limits=Limits(_replay_idle_s=0.01, lease_ttl_s=600, _max_claims=100),
         )
         async with aclosing(process):
             try:

@@ -54,7 +54,7 @@ from tests.stores import InterceptedStore
 __all__ = ["Process", "World"]
 
 _RUN = "run"
-_LIMITS = Limits(max_claims=100, max_step_blocks=1_000, lease_ttl_s=60.0)
+_LIMITS = Limits(_max_claims=100, _max_step_blocks=1_000, lease_ttl_s=60.0)
 _MAX_ELAPSED_S = 5_000.0
 _MAX_RESUMES = 200
 _GUARDED_SEEDS = 5  # in one of this many worlds, every effect has a guard

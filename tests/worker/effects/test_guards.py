@@ -365,7 +365,7 @@ async def test_limit_on_blocked_calls_counts_all_attempts_of_a_step() -> None:
         return f"draft {ctx.attempt} {await shop.request(ctx, 200)} {await shop.request(ctx, 300)}"
 
     async with coordinator_for(
-        step, verifier=rejects_drafts(), limits={"max_step_blocks": 3}, max_retries=5
+        step, verifier=rejects_drafts(), limits={"_max_step_blocks": 3}, max_retries=5
     ) as coordinator:
         result = await coordinator.run(TASK)
         assert "more than 3 blocked or refused calls" in str(result.error)
@@ -582,7 +582,7 @@ async def test_fork_reuses_effect_verdicts_only_with_same_keys(
     shop = Shop()
     shop.errors = [HttpError(504) for _ in range(100)]
     async with coordinator_for(
-        shop.step(60, keyed=True), limits={"outage_retry_s": 0.01}, outage_timeout_s=0
+        shop.step(60, keyed=True), limits={"_outage_retry_s": 0.01}, outage_timeout_s=0
     ) as coordinator:
         assert not (await coordinator.run(TASK)).success
         shop.errors, shop.total = [], 0

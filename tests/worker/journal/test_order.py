@@ -23,7 +23,7 @@ from tests.worker.helpers import (
     run_with_answers,
 )
 
-PATIENT = {"replay_idle_s": 30}
+PATIENT = {"_replay_idle_s": 30}
 
 
 async def hang() -> None:
@@ -110,7 +110,7 @@ async def test_replay_waits_for_a_timeout_that_covers_several_calls() -> None:
         return await ctx.ask("Continue?")
 
     assert (
-        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}), "yes")
+        await run_with_answers(coordinator_for(step, limits={"_replay_idle_s": 0.05}), "yes")
     ).success
     assert starts == ["slow", "last"]
 
@@ -126,7 +126,7 @@ async def test_handled_failure_is_replayed_after_outage() -> None:
         )
         return [type(result).__name__ for result in results]
 
-    result = await run_with_answers(coordinator_for(step, limits={"outage_retry_s": 0}))
+    result = await run_with_answers(coordinator_for(step, limits={"_outage_retry_s": 0}))
     assert result.output == [CallFailed.__name__, "str"]
     assert service.calls.count("card") == 1
 

@@ -103,7 +103,7 @@ async def test_long_outage_suspends_the_step_after_its_other_calls() -> None:
         return [str(result) for result in await asyncio.gather(*calls, return_exceptions=True)]
 
     result = await run_with_answers(
-        coordinator_for(step, max_retries=0, limits={"outage_retry_s": 0})
+        coordinator_for(step, max_retries=0, limits={"_outage_retry_s": 0})
     )
     assert result.output == ["model 3", "slow 2"]
 

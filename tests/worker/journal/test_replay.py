@@ -93,7 +93,7 @@ async def test_cancelled_call_is_not_run_again() -> None:
         return f"{source} {await ctx.ask('Continue?')}"
 
     assert (
-        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 30}), "yes")
+        await run_with_answers(coordinator_for(step, limits={"_replay_idle_s": 30}), "yes")
     ).output == "fallback yes"
     assert starts == ["slow"]
 
@@ -321,7 +321,7 @@ async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> N
         raise ValueError("the step broke")
 
     assert (
-        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))
+        await run_with_answers(coordinator_for(step, limits={"_replay_idle_s": 0.05}))
     ).output == "page 1"
     assert service.calls == ["page", "other"]
 

@@ -104,5 +104,5 @@ async def test_warning_names_a_step_that_cannot_be_suspended(
             )
         )[0]
 
-    result = await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.01}))
+    result = await run_with_answers(coordinator_for(step, limits={"_replay_idle_s": 0.01}))
     assert result.status == "waiting"
