@@ -28,7 +28,7 @@ from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.peer import Channel, Receiver
 from agentraft_ray.actors.rpc.sessions import ServerSessions
 from agentraft_ray.telemetry._logs import JsonFormatter
-from agentraft_ray.telemetry.metrics import ACTOR_METRICS, Meter, Metric, collect, collecting
+from agentraft_ray.telemetry._metrics import ACTOR_METRICS, Meter, Metric, collect, collecting
 
 __all__ = ["ControlledActor", "Observer", "RayMeter", "Statistics", "TelemetrySettings"]
 

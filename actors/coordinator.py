@@ -57,12 +57,12 @@ from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
-from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.breaker._scoped import BreakerPolicy
+from agentraft_ray.checkpoint._encryption import cipher_for
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError

@@ -57,16 +57,16 @@ from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
+from agentraft_ray.checkpoint._encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.sanitize import described
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, StoreUnavailable
-from agentraft_ray.telemetry import semantics
+from agentraft_ray.telemetry import _semantics as semantics
+from agentraft_ray.telemetry._metrics import PipelineCounter, counter_of
 from agentraft_ray.telemetry._tracing import tracing
-from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
 
 __all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 

@@ -41,7 +41,7 @@ from agentraft_ray.checkpoint._log.outputs import History, task_copy
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
-from agentraft_ray.telemetry import semantics
+from agentraft_ray.telemetry import _semantics as semantics
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
-from agentraft_ray.checkpoint.encryption import cipher_for
+from agentraft_ray.checkpoint._encryption import cipher_for
 
 __all__ = ["cluster_store"]
 

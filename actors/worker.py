@@ -59,12 +59,12 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.sanitize import described, traceback_of
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
 from agentraft_ray.taxonomy import Cost, FailureCause
-from agentraft_ray.telemetry import semantics
+from agentraft_ray.telemetry import _semantics as semantics
 
 __all__ = ["WorkerActor", "WorkerSettings"]
 

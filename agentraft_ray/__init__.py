@@ -15,6 +15,7 @@ from agentraft_ray._util.exports import exports
 if TYPE_CHECKING:
     from agentraft_ray._prompts.step import llm
     from agentraft_ray._providers.callers import allow_incomplete
+    from agentraft_ray._result import RunResult, StepRun
     from agentraft_ray._values.file import File
     from agentraft_ray.agents._recorded.step import recorded
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
         Vote,
         step,
     )
-    from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.taxonomy import Cost, CostView, VerificationResult
     from agentraft_ray.verifier import (
         LLMVerifier,
@@ -78,7 +78,7 @@ else:
             "guard": "Guard GuardTrace",
             "limits": "Budget Limits Price RateLimit RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
-            "result": "RunResult StepRun",
+            "_result": "RunResult StepRun",
             "coordinator._coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost CostView VerificationResult",
             "verifier": (

@@ -23,8 +23,8 @@ from pydantic import (
 
 from agentraft_ray._util.locations import open_location
 from agentraft_ray._util.settings_files import CONFIG_FILE, read_settings, variable_of
+from agentraft_ray.checkpoint._encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.directories import data_directory
-from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, MAX_RETENTION_S, Limits

@@ -18,7 +18,10 @@ from agentraft_ray._protocol.records import Certificate, Remarks
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
 
-__all__ = ["EVENT_VERSION", "Event", "EventType", "event_of", "verdict_of"]
+__all__ = [
+    "Event",
+    "EventType",
+]
 
 EVENT_VERSION = 1
 _NO_REMARKS = Remarks()

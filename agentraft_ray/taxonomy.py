@@ -10,17 +10,10 @@ from typing import Any, Self
 import msgspec
 
 __all__ = [
-    "APPROVAL_NEEDED",
-    "APPROVAL_NOT_NEEDED",
     "CORRECTION_HINTS",
-    "FREE",
-    "REJECTION_NOTICE",
-    "Advice",
-    "Allowance",
     "Cost",
     "CostView",
     "ErrorType",
-    "FailureCause",
     "FaultKind",
     "VerdictKind",
     "VerificationResult",

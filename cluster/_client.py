@@ -26,6 +26,7 @@ from agentraft_ray._engine.observers import EventHook, EventSequencer
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord, decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import Commits, RunResult, StepRun, complete, steps_of
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
@@ -51,6 +52,7 @@ from agentraft_ray.actors.rpc.messages import (
     result_of,
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.checkpoint._log.outputs import PastType, RunOutputs, types_in_log
@@ -58,12 +60,10 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import Commits, RunResult, StepRun, complete, steps_of
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]

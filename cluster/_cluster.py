@@ -28,9 +28,9 @@ from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.checkpoint._encryption import cipher_for
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.cluster import _ray_session as ray_session

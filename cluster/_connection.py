@@ -17,6 +17,7 @@ from agentraft_ray._engine.connection import Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._result import RunResult, error_result
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.client._client import Client
@@ -26,7 +27,6 @@ from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult, error_result
 
 __all__ = ["ClusterConnection"]
 

@@ -29,7 +29,8 @@ from agentraft_ray.actors.breaker.rate_limits import RECONNECT_GRACE_S, LimiterS
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Channel
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, ScopeStatus
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import BreakerPolicy, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 __all__ = ["BreakerActor", "statuses_in"]

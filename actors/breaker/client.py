@@ -21,7 +21,8 @@ from agentraft_ray.actors.breaker.messages import ProbeRequest, ScopeState, Sync
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Outcome, Permit
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit, Outcome, Permit
 from agentraft_ray.breaker._step_health import StepHealth
 from agentraft_ray.errors import AgentRaftError
 

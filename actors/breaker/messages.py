@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
-from agentraft_ray.breaker import BreakerState, LocalPermit, Outcome, Permit
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import LocalPermit, Outcome, Permit
 from agentraft_ray.checkpoint._run_store import MAX_DOCUMENT_BYTES
 
 __all__ = ["BreakerSettings", "ProbeRequest", "ScopeState", "SyncReply", "SyncRequest"]

@@ -10,7 +10,7 @@ from agentraft_ray._worker.compiled_pipeline import Breakers
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.breaker._scoped import BreakerPolicy
 
 __all__ = ["ClusterGuard"]
 

@@ -32,7 +32,7 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.shards import deployment_lease
 from agentraft_ray.actors.wiring import cluster_store
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.telemetry.metrics import RESTARTS, collecting
+from agentraft_ray.telemetry._metrics import RESTARTS, collecting
 
 __all__ = ["ControllerActor"]
 

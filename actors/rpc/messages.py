@@ -26,10 +26,10 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import TaskRecord, Wait
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._result import RunResult, StepRun, status_result_of
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.errors import AgentRaftError, ErrorType
-from agentraft_ray.result import RunResult, StepRun, status_result_of
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [

@@ -59,16 +59,10 @@ from agentraft_ray._protocol.records import OnReject, abbreviated
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
-from agentraft_ray.batch import (
-    ROW_STATUSES,
-    AsyncBatch,
-    BatchReport,
-    BatchStatus,
-    RowFilter,
-    list_batches,
-)
+from agentraft_ray.batch import AsyncBatch, BatchReport, BatchStatus, RowFilter, list_batches
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import BatchNotFound, InvalidConfig

@@ -11,7 +11,8 @@ import click
 from agentraft_ray._cli.options import client_of
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
 from agentraft_ray._util.private_files import open_private
-from agentraft_ray.client import AuditReport, Client, RunFilter, audit_file
+from agentraft_ray.client import AuditReport, Client, RunFilter
+from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.client._summaries import listed_runs
 
 if TYPE_CHECKING:

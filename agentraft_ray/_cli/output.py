@@ -14,10 +14,10 @@ import click
 import msgspec
 
 from agentraft_ray._protocol.records import abbreviated, waits_only_for_humans
+from agentraft_ray._result import RunResult
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.result import RunResult
 from agentraft_ray.trace import Action, BlockedAction
 
 if TYPE_CHECKING:

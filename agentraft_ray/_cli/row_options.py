@@ -8,8 +8,9 @@ from typing import Any
 import click
 
 from agentraft_ray._cli.options import Command
-from agentraft_ray.batch import ROW_STATUSES, RowFilter
+from agentraft_ray.batch import RowFilter
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
+from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 
 
 def filter_options(command: Command) -> Command:

@@ -50,6 +50,7 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.show import event_line
 from agentraft_ray._engine.window import refused
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._result import RunResult
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
@@ -58,7 +59,6 @@ from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.cluster._pipeline_references import budget_of, keep, load_pipeline
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
     from agentraft_ray._engine.definitions import Definition

@@ -26,8 +26,8 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviated, describe_waits
 from agentraft_ray._util.display import price_text
-from agentraft_ray.client import STATUSES, RunFilter, statuses_of
-from agentraft_ray.client._summaries import listed_runs
+from agentraft_ray.client import RunFilter
+from agentraft_ray.client._summaries import STATUSES, listed_runs, statuses_of
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings

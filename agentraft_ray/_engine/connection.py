@@ -8,10 +8,10 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._engine.window import OnWaiting
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._result import RunResult
 from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
 
 T = TypeVar("T")
 

@@ -15,10 +15,10 @@ from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import Commits
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
-from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace
 
 __all__ = [

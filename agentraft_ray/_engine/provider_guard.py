@@ -12,7 +12,7 @@ from agentraft_ray._providers.endpoint import Outcome
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._worker.compiled_pipeline import Breakers
 from agentraft_ray._worker.local_breakers import LocalBreakers
-from agentraft_ray.breaker import BreakerPolicy, provider_policy
+from agentraft_ray.breaker._scoped import BreakerPolicy, provider_policy
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["ProcessGuard"]

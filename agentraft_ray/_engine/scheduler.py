@@ -61,9 +61,11 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import find_wait
+from agentraft_ray._result import Commits
 from agentraft_ray._serving.settings import is_not_ready
 from agentraft_ray._util.outages import OVERLOADS
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
@@ -71,9 +73,7 @@ from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import described, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry, Command, RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
-from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall

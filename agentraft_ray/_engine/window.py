@@ -18,11 +18,11 @@ from functools import partial
 from typing import NamedTuple
 
 from agentraft_ray._protocol.records import Wait
+from agentraft_ray._result import RunResult, error_result
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult, error_result
 
 __all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
 

@@ -18,6 +18,7 @@ from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.records import HumanDecision, Rerun, TaskRecord
+from agentraft_ray._result import RunResult
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -31,7 +32,6 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.errors import AgentRaftError, RunNotFound
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [

@@ -33,8 +33,8 @@ from agentraft_ray._worker.versions import (
     short_digest,
     step_versions,
 )
-from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
-from agentraft_ray.breaker._scoped import step_policy
+from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.breaker._scoped import BreakerPolicy, step_policy
 from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict
@@ -51,7 +51,7 @@ from agentraft_ray.limits import (
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Task
 from agentraft_ray.pipeline._pipeline import child_pipeline, reads_goal
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.telemetry._metrics import counter_of
 from agentraft_ray.verifier._checks import checks_in
 from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
 from agentraft_ray.verifier.base import Verifier

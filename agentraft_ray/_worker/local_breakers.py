@@ -13,10 +13,9 @@ from agentraft_ray._protocol.messages import (
     PermitGranted,
 )
 from agentraft_ray._util.outages import SCOPE
-from agentraft_ray.breaker import (
+from agentraft_ray.breaker import BreakerState, CircuitBreaker
+from agentraft_ray.breaker._scoped import (
     BreakerPolicy,
-    BreakerState,
-    CircuitBreaker,
     Denied,
     LocalPermit,
     Permit,

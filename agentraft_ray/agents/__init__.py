@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from agentraft_ray._prompts.inputs import prompt_of, prompt_parts
 from agentraft_ray._values.file import File
-from agentraft_ray.agents.adapter import current_step
+from agentraft_ray.agents._adapter import current_step
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:

@@ -45,6 +45,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.scopes import current_scope
+from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,
@@ -57,7 +58,6 @@ from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._recorded.recorder import agent_of_step
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import new_name
-from agentraft_ray.agents.adapter import model_settings_of, step_function
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import is_local

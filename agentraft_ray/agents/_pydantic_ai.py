@@ -48,6 +48,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
 from agentraft_ray._values.readable import as_json
+from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,
@@ -58,7 +59,6 @@ from agentraft_ray.agents._agent_run import (
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call
-from agentraft_ray.agents.adapter import model_settings_of, step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction

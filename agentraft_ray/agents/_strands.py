@@ -43,6 +43,7 @@ from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,
@@ -52,7 +53,6 @@ from agentraft_ray.agents._agent_run import (
 )
 from agentraft_ray.agents._options import AgentOptions, OnOutage, with_context
 from agentraft_ray.agents._voters import new_name
-from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction

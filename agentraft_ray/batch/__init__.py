@@ -5,7 +5,6 @@ from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StepCounts
 from agentraft_ray.batch._results import (
-    ROW_STATUSES,
     BatchRow,
     BatchState,
     BatchStatus,
@@ -16,7 +15,6 @@ from agentraft_ray.batch._results import (
 from agentraft_ray.batch._selection import RowFilter
 
 __all__ = [
-    "ROW_STATUSES",
     "AnswerCounts",
     "AsyncBatch",
     "Batch",

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.window import RunWait, undecided
 from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._result import RunResult
 from agentraft_ray._util.garbage import collecting_rarely
 from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
@@ -64,7 +65,6 @@ from agentraft_ray.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from agentraft_ray.result import RunResult
 
 __all__ = ["BatchDriver", "rows_per_block"]
 

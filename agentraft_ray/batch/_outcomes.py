@@ -26,6 +26,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._protocol.waits import DECISION_OF
+from agentraft_ray._result import RunResult, complete, status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
@@ -39,7 +40,6 @@ from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
-from agentraft_ray.result import RunResult, complete, status_result_of
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [

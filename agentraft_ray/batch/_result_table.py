@@ -30,7 +30,7 @@ from agentraft_ray.batch._schema import (
     data_frame,
 )
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
-from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint._encryption import Cipher
 
 __all__ = ["ResultTable", "TableRow"]
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, NoCipher, is_encrypted
+from agentraft_ray.checkpoint._encryption import KEY_VARIABLE, Cipher, NoCipher, is_encrypted
 from agentraft_ray.errors import KeyMismatch, LogCorrupted
 
 KEY_TABLE = "encryption"

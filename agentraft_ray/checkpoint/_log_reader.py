@@ -6,9 +6,9 @@ from agentraft_ray._protocol.records import Record, StepCommitted, decode_record
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import GENESIS, chain
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import Checkpoint
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.events import verdict_of
 
 __all__ = ["MAX_READ_RECORDS", "read_blob", "read_checkpoints", "read_records"]

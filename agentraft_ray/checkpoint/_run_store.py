@@ -31,6 +31,7 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken, digest
+from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, configured_cipher
 from agentraft_ray.checkpoint._key_record import (
     KEY_FIELD,
     KEY_TABLE,
@@ -39,7 +40,6 @@ from agentraft_ray.checkpoint._key_record import (
 )
 from agentraft_ray.checkpoint._retention import LONGEST, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, VERSION, TableChange, TableReply
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, configured_cipher
 from agentraft_ray.errors import (
     InvalidConfig,
     KeyMismatch,

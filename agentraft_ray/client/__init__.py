@@ -5,7 +5,7 @@ from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._decisions import Decision
 from agentraft_ray.client._erasure.report import EraseReport
-from agentraft_ray.client._log_check import AuditReport, audit_file
+from agentraft_ray.client._log_check import AuditReport
 from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
 from agentraft_ray.client._review_items import (
     CandidateView,
@@ -15,7 +15,7 @@ from agentraft_ray.client._review_items import (
     ReviewItem,
     ShownValue,
 )
-from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
+from agentraft_ray.client._summaries import RunFilter
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
     EarlierEffectView,
@@ -36,8 +36,6 @@ from agentraft_ray.client._views import (
 )
 
 __all__ = [
-    "MAX_PAGE_RUNS",
-    "STATUSES",
     "AuditReport",
     "CandidateView",
     "Change",
@@ -72,6 +70,4 @@ __all__ = [
     "TranscriptCall",
     "VerdictView",
     "WaitView",
-    "audit_file",
-    "statuses_of",
 ]

@@ -20,9 +20,11 @@ from agentraft_ray._engine.recovery import changed_pipeline, check_outputs_reada
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import Rerun, abbreviated
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import Commits, RunResult, result_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint._log.commands import (
     added_parents,
@@ -46,7 +48,6 @@ from agentraft_ray.checkpoint._run_store import (
     RunMeta,
     RunStore,
 )
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.client import _log_check as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import cases_of_runs
@@ -94,7 +95,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
-from agentraft_ray.result import Commits, RunResult, result_of
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.calibration import LabelledCase
 

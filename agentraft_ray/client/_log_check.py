@@ -34,9 +34,9 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.stored_format import FORMAT
+from agentraft_ray.checkpoint._encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, payloads_of
 from agentraft_ray.checkpoint._run_store import RunMeta
-from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client._subscriptions import FIRST_READ_RECORDS, next_read_size, require_run
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 

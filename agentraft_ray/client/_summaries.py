@@ -19,6 +19,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
+from agentraft_ray._result import RunStatusName
 from agentraft_ray.checkpoint._log.labels import RunLabel, decode_label, label_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace, RunStore
@@ -31,7 +32,6 @@ from agentraft_ray.errors import (
     LogCorrupted,
     StoreUnavailable,
 )
-from agentraft_ray.result import RunStatusName
 
 __all__ = [
     "MAX_PAGE_RUNS",

@@ -22,13 +22,13 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader, TracePosition, trace_order, traced_call
 from agentraft_ray.client._traces import Attempts, read_attempts
 from agentraft_ray.client._views import VerdictView, verdict_view
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.result import status_result_of
 from agentraft_ray.taxonomy import FREE, CostView
 from agentraft_ray.trace import TracedCall
 

@@ -25,6 +25,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from agentraft_ray._engine.connection import ManagerConnection, Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._result import RunResult, error_result
 from agentraft_ray._util.display import in_notebook
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._values.disputes import Dispute
@@ -44,7 +45,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunW
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Step, Task
-from agentraft_ray.result import RunResult, error_result
 
 __all__ = [
     "Coordinator",

@@ -27,6 +27,7 @@ from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import RunResult, complete, error_result, result_with
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
 from agentraft_ray._util.running_step import assigned
@@ -50,7 +51,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult, complete, error_result, result_with
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["LocalConnection"]

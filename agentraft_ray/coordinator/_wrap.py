@@ -31,9 +31,9 @@ from agentraft_ray._worker.local_breakers import LocalBreakers
 from agentraft_ray._worker.step_runner import StepRunner
 from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import CheckpointStore
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig

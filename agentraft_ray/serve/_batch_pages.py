@@ -22,9 +22,10 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
-from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
+from agentraft_ray.batch import AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
+from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError

@@ -18,6 +18,7 @@ from agentraft_ray import __version__
 from agentraft_ray._engine.observers import location_of
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray._result import RunStatusName
 from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.client import (
     AuditReport,
@@ -37,7 +38,6 @@ from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunStatusName
 from agentraft_ray.serve._auth import (
     Principal,
     Scope,

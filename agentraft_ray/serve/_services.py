@@ -23,7 +23,8 @@ from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.breaker import BreakerState, ScopeStatus
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import ScopeStatus
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client

@@ -18,11 +18,6 @@ from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
 __all__ = [
     "PipelineSettings",
     "ServeSettings",
-    "is_loopback",
-    "reject_settings",
-    "require_tokens",
-    "tokens_of",
-    "with_token",
 ]
 
 

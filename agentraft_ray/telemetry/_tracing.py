@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray.taxonomy import Cost, VerdictKind
-from agentraft_ray.telemetry import semantics as names
+from agentraft_ray.telemetry import _semantics as names
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context

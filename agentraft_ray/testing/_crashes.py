@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, Task
 from agentraft_ray._protocol.waits import open_waits
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import InvalidConfig, StoreError
 
 __all__ = ["CrashingHost", "MakeCoordinator", "Reviewer", "run_answering"]

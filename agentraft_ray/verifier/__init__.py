@@ -15,7 +15,6 @@ from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 if TYPE_CHECKING:
     from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
     from agentraft_ray.verifier._fleet import FleetVerifier
-    from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import (
         LabelledCase,
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.completion import CompletionVerifier
     from agentraft_ray.verifier.composite import AllOf, QuorumVerifier
     from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
-    from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
+    from agentraft_ray.verifier.grounding import GroundingVerifier
     from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
     from agentraft_ray.verifier.rules import RulesVerifier
@@ -44,11 +43,10 @@ else:
             "completion": "CompletionVerifier",
             "composite": "AllOf QuorumVerifier",
             "faithfulness": "FaithfulnessVerifier",
-            "grounding": "GroundingVerifier given_to",
+            "grounding": "GroundingVerifier",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
             "_fleet": "FleetVerifier",
-            "_prompt": "PROMPT_VERSION",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",
             "tiered": "TieredVerifier",
@@ -58,7 +56,6 @@ else:
 
 __all__ = [
     "DEFAULT_MODELS",
-    "PROMPT_VERSION",
     "AllOf",
     "BedrockGuardrailsVerifier",
     "CallableVerifier",
@@ -86,7 +83,6 @@ __all__ = [
     "Verifier",
     "VerifyInput",
     "detect",
-    "given_to",
     "offending_values",
     "read_cases",
 ]

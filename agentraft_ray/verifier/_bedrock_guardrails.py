@@ -53,7 +53,7 @@ from agentraft_ray.verifier.base import (
     time_limit_s,
     undecided,
 )
-from agentraft_ray.verifier.grounding import given_to
+from agentraft_ray.verifier.grounding._verifier import given_to
 
 __all__ = ["BedrockGuardrailsVerifier"]
 

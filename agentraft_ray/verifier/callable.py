@@ -21,7 +21,9 @@ from agentraft_ray.verifier.base import (
     settable,
 )
 
-__all__ = ["CallableVerifier", "verdict_of"]
+__all__ = [
+    "CallableVerifier",
+]
 
 
 class CallableVerifier(Verifier):

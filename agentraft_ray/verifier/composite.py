@@ -40,7 +40,10 @@ from agentraft_ray.verifier.base import (
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "as_verifier", "ask_all", "without"]
+__all__ = [
+    "AllOf",
+    "QuorumVerifier",
+]
 
 # A panel combines several verifiers into one verdict with as few calls as possible.
 #

@@ -26,7 +26,7 @@ from agentraft_ray.verifier.base import (
 from agentraft_ray.verifier.composite import as_verifier
 from agentraft_ray.verifier.rules import RulesVerifier
 
-__all__ = ["BORDERLINE_BELOW", "TieredVerifier"]
+__all__ = ["TieredVerifier"]
 
 _BY_TEXT = frozenset(
     {

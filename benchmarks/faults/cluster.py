@@ -7,10 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from agentraft_ray import wrap
+from agentraft_ray import RunResult, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
 from benchmarks.faults.measure import Counts, Engine, added, count_of, result_of
 from benchmarks.faults.scenario import Scenario, TrialModel
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of

@@ -11,7 +11,7 @@ from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.breaker._scoped import BreakerPolicy
 from agentraft_ray.errors import StoreUnavailable
 
 SCOPE = "report/draft"

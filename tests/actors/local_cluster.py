@@ -50,10 +50,10 @@ from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint._run_store import Admission, Answer, AppendEntry, NewRun
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis._connections import Reply
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, frame, sha1

@@ -13,7 +13,8 @@ from agentraft_ray.actors.breaker.messages import (
     SyncRequest,
 )
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Outcome, Permit
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit, Outcome, Permit
 from tests.actors.breaker_cluster import POLICY, SCOPE, Cluster
 from tests.actors.local_cluster import until
 

@@ -14,8 +14,7 @@ from agentraft_ray._protocol.messages import PermitDenied, PermitGranted
 from agentraft_ray.actors.breaker import client
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy, LocalPermit, Permit
-from agentraft_ray.breaker._scoped import step_policy
+from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit, Permit, step_policy
 from tests.actors.breaker_cluster import POLICY, SCOPE, ActorPeer, Cluster, command
 from tests.actors.local_cluster import until
 

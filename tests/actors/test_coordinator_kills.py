@@ -17,9 +17,9 @@ from agentraft_ray._engine.observers import announcements_of
 from agentraft_ray._protocol.records import AttemptFailed, OwnerClaimed
 from agentraft_ray.actors import shards
 from agentraft_ray.actors.rpc import names
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import NewRun
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import VerificationResult

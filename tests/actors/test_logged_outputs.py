@@ -23,9 +23,9 @@ from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.outputs import AncestorOutputs, History
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import VerificationResult
 from tests.actors.hosted import compiled, running_worker

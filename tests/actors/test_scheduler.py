@@ -36,9 +36,9 @@ from agentraft_ray._worker.compiled_pipeline import HostedPipeline, RunSettings,
 from agentraft_ray._worker.local_breakers import LocalBreakers
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier

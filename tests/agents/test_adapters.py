@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, agents, recorded, wrap
 from agentraft_ray.agents import current_step, prompt_of
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.errors import InvalidConfig
 
 

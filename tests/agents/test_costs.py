@@ -23,7 +23,7 @@ from agentraft_ray import (
 from agentraft_ray._providers.prices import usd_of, warn_unpriced
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Completion
 from tests.verifier.scripted_models import Model, judge, verdict_json

@@ -26,9 +26,9 @@ from agentraft_ray.checkpoint._batches.table import (
     Head,
     Transaction,
 )
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint._tables import TableChange, TableReply
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound
 

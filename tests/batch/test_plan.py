@@ -21,7 +21,7 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.errors import (
     EffectNotPerformed,

@@ -17,7 +17,7 @@ import pytest
 from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Task
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.checkpoint._batches.table import batch_names
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     BatchNotFound,

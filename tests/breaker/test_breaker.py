@@ -12,15 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from agentraft_ray.breaker import (
+from agentraft_ray.breaker import BreakerState, CircuitBreaker, RetryPolicy
+from agentraft_ray.breaker._scoped import (
     BreakerPolicy,
-    BreakerState,
-    CircuitBreaker,
     Denied,
     LocalPermit,
     Outcome,
     Permit,
-    RetryPolicy,
     ScopedBreakers,
 )
 from agentraft_ray.errors import CircuitBreakerOpen, InvalidConfig

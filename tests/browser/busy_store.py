@@ -24,9 +24,9 @@ from agentraft_ray import (
 )
 from agentraft_ray._settings import load_settings
 from agentraft_ray._worker.compiled_pipeline import RunSettings, plan_of_pipeline
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint._run_store import NewRun
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Limits
 from agentraft_ray.serve._services import LocalHost, Services

@@ -31,8 +31,8 @@ from agentraft_ray import (
 from agentraft_ray._engine.definitions import document_name
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunNotFound
@@ -123,7 +123,7 @@ async def test_embedded_store_needs_only_a_directory(
 async def test_reading_result_after_close_leaves_no_server_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 1)
+    monkeypatch.setattr("agentraft_ray._result._MAX_RESULT_STEPS", 1)
     async with wrap(chain([]), store=tmp_path / "home") as coordinator:
         result = await coordinator.run(Task("t"))
     server = EmbeddedServer(tmp_path / "home")

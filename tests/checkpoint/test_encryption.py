@@ -17,10 +17,11 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._util.identity import chain
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint._run_store import Command
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
-from agentraft_ray.client import Client, audit_file
+from agentraft_ray.client import Client
+from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.errors import LogCorrupted
 from tests.storage.keyless import without_key
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.checkpoint.embedded import truncate_incomplete
+from agentraft_ray.checkpoint._append_only_file import truncate_incomplete
 
 
 def command(*words: bytes) -> bytes:

@@ -23,9 +23,11 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
-from agentraft_ray.client import Client, Decision, RunFilter, audit_file, statuses_of
+from agentraft_ray.client import Client, Decision, RunFilter
+from agentraft_ray.client._log_check import audit_file
+from agentraft_ray.client._summaries import statuses_of
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,

@@ -20,9 +20,9 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._log.commands import push, stored_command
 from agentraft_ray.checkpoint._log.edits import typed_edit
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.client._decisions import send_held
 from agentraft_ray.client._held import HeldDecisions

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import agentraft_ray
-from agentraft_ray.telemetry.metrics import METRICS, exported_names
+from agentraft_ray.telemetry._metrics import METRICS, exported_names
 from tests.docs.pages import DOCS, PAGES, ROOT, page_id
 
 _LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]+)(?:#[^)]*)?\)")

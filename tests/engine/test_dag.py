@@ -211,7 +211,7 @@ async def test_chain_of_5000_steps_sees_all_earlier_outputs() -> None:
 async def test_result_of_long_run_reads_steps_from_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 10)
+    monkeypatch.setattr("agentraft_ray._result._MAX_RESULT_STEPS", 10)
 
     async def count(ctx: StepContext) -> int:
         return len(ctx.outputs)

@@ -36,8 +36,8 @@ from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._protocol import decode_record
 from agentraft_ray._protocol.messages import RunStep
 from agentraft_ray._protocol.plan import Policies, StepSpec
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import BudgetExhausted, CircuitBreakerOpen, InvalidConfig
 from tests.protocol.scripted_runs import ScriptedRun
 

@@ -35,10 +35,11 @@ from agentraft_ray._protocol.records import RolledBack, decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
-from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.client import Client, audit_file
+from agentraft_ray.client import Client
+from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.errors import (
     FingerprintMismatch,
     RunExpired,

@@ -13,7 +13,7 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray.result import Commits
+from agentraft_ray._result import Commits
 
 _STEPS = 60
 
@@ -25,7 +25,7 @@ async def _step(ctx: StepContext) -> str:
 async def test_long_run_keeps_no_commits_in_memory(
     monkeypatch,
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", _STEPS - 1)
+    monkeypatch.setattr("agentraft_ray._result._MAX_RESULT_STEPS", _STEPS - 1)
     made: list[Commits] = []
 
     begin = Commits.__init__

@@ -21,10 +21,10 @@ from agentraft_ray import (
 )
 from agentraft_ray._protocol.records import OwnerClaimed, decode_record
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import end_unattended
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import AnswerKind
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.verifier import CallableVerifier
 

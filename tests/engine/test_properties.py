@@ -30,8 +30,8 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.encryption import NoCipher
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

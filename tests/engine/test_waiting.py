@@ -11,7 +11,7 @@ from agentraft_ray import AgentRaftConfig, Pipeline, RetryPolicy, Step, StepCont
 from agentraft_ray._protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._worker.local_breakers import LocalBreakers
-from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.breaker._scoped import BreakerPolicy
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 

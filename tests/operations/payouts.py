@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 import pydantic
 
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._run_store import RunStore

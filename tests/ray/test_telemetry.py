@@ -20,7 +20,7 @@ from prometheus_client.samples import Sample
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.telemetry.metrics import STEP_SECONDS
+from agentraft_ray.telemetry._metrics import STEP_SECONDS
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.ray.conftest import named

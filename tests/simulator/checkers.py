@@ -11,7 +11,7 @@ from collections import Counter
 from agentraft_ray._protocol.messages import Verify
 from agentraft_ray._protocol.records import decode_record
 from agentraft_ray._protocol.state import RunState, fold
-from agentraft_ray.breaker import Permit
+from agentraft_ray.breaker._scoped import Permit
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from tests.simulator.invariants import EXECUTION_INVARIANTS, RECORD_INVARIANTS
 from tests.simulator.log_model import LogModel

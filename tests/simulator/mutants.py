@@ -61,7 +61,7 @@ from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._worker import field_votes
-from agentraft_ray.breaker import ScopedBreakers
+from agentraft_ray.breaker._scoped import ScopedBreakers
 from agentraft_ray.checkpoint._log import run_log
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry

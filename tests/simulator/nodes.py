@@ -27,10 +27,10 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import AppendEntry, RunStore
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import (
     AgentRaftError,
     LogCorrupted,

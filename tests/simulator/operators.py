@@ -17,9 +17,9 @@ from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.waits import DECISION_OF, CommandKind, open_waits
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import command_event, push, stored_command, wake_command
 from agentraft_ray.checkpoint._run_store import Command, RunStore
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import StoreError

@@ -15,7 +15,7 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import step_versions
-from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.breaker._scoped import BreakerPolicy
 from agentraft_ray.limits import Limits
 from agentraft_ray.verifier.base import Verifier
 

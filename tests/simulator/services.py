@@ -23,7 +23,8 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray.breaker import BreakerState, Denied, Permit
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._scoped import Denied, Permit
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from agentraft_ray._protocol.messages import ExternalCommand
 from agentraft_ray._util.identity import OwnerToken
-from agentraft_ray.breaker import LocalPermit, Permit
+from agentraft_ray.breaker._scoped import LocalPermit, Permit
 
 __all__ = ["EffectInFlight", "Execution", "Grant", "Judgement", "Tally", "Violation"]
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeVar
 
-from agentraft_ray.breaker import BreakerPolicy, ScopedBreakers
+from agentraft_ray.breaker._scoped import BreakerPolicy, ScopedBreakers
 from agentraft_ray.errors import AgentRaftError
 from tests.simulator.agents import Agents
 from tests.simulator.checkers import Checkers

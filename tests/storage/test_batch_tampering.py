@@ -5,7 +5,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import LogCorrupted
 

@@ -11,8 +11,8 @@ import redis
 from agentraft_ray import Checkpoint, Pipeline, Step, Task, wrap
 from agentraft_ray._cli.checkup import _speed
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._encryption import cipher_for
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, KeyMismatch

@@ -14,18 +14,16 @@ from agentraft_ray import ErrorType, MockVerifier, Pipeline, Step, StepContext, 
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
-from agentraft_ray.telemetry import metrics
-from agentraft_ray.telemetry.metrics import (
+from agentraft_ray.telemetry import _metrics as metrics
+from agentraft_ray.telemetry._metrics import (
     METRICS,
     RUNS_FINISHED,
     STEP_SECONDS,
     STEPS_COMMITTED,
-    Meter,
-    collect,
     collecting,
     exported_names,
-    stop_collecting,
 )
+from agentraft_ray.telemetry.metrics import Meter, collect, stop_collecting
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 

@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from agentraft_ray._values.codec import MAX_NESTING, decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
 
 numpy = pytest.importorskip("numpy")
@@ -424,7 +424,7 @@ def test_secret_is_rejected_without_being_shown() -> None:
 @pytest.mark.slow
 def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
-        "from agentraft_ray.checkpoint.encryption import NoCipher; "
+        "from agentraft_ray.checkpoint._encryption import NoCipher; "
         "import sys; from agentraft_ray._values.codec import *; "
         "decode_output(encode_output({'a': [1]})); NoCipher();print([m for m in ('pydantic', "
         "'cryptography', 'redis', 'ray') if m in sys.modules])"

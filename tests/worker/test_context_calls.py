@@ -33,8 +33,8 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.verifier import CallableVerifier

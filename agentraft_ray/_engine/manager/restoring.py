@@ -27,6 +27,7 @@ from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import Commits
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import Condition, LogWatcher
@@ -40,7 +41,6 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
-from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace, traced
 
 _log = logging.getLogger("agentraft_ray")

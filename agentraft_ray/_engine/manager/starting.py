@@ -14,10 +14,10 @@ from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.recovery import Recovered, rewound_record
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._result import Commits
 from agentraft_ray.checkpoint._log.commands import cancel_if_abandoned
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import PendingSubmission, RunLogs
-from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace
 
 _log = logging.getLogger("agentraft_ray")

@@ -22,6 +22,7 @@ from agentraft_ray._protocol.messages import (
     StartChild,
 )
 from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo, HumanDecision, Rerun
+from agentraft_ray._result import EFFECTS_NOTE, RunResult
 from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.child_runs import (
@@ -50,7 +51,6 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
-from agentraft_ray.result import EFFECTS_NOTE, RunResult
 
 __all__ = ["ChildCall"]
 

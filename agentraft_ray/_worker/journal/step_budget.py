@@ -24,10 +24,10 @@ from agentraft_ray._protocol.messages import (
     UsageReport,
 )
 from agentraft_ray._protocol.records import NO_COST, RunCost
+from agentraft_ray._result import RunResult
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.journal.bridges import HostLoop
 from agentraft_ray.errors import RunExpired, RunNotFound
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
 _NO_USAGE = UsageReport()

@@ -27,13 +27,13 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._langgraph.graphs import graphs_within, tools_of, unsupported_feature
 from agentraft_ray.agents._langgraph.hooks import install_hooks
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._options import AgentOptions, OnOutage
-from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepFunction

@@ -8,8 +8,8 @@ from typing import Any
 from smolagents import AgentText, MultiStepAgent
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_of
+from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._recorded.step import recorded
-from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 

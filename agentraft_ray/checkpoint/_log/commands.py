@@ -34,11 +34,11 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import OwnerToken, digest_of_parts
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.lineage import is_stopped
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._run_store import AnswerKind, Command
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,

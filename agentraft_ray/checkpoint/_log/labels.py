@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
 
 __all__ = ["RunLabel", "decode_label", "encode_label", "label_of"]

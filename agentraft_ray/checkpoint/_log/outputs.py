@@ -26,10 +26,10 @@ from agentraft_ray._values.instances import (
     is_data_class,
 )
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._log_reader import read_blob
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted, OutputMismatch, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.trace import Action

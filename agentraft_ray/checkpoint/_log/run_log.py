@@ -30,6 +30,7 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, d
 from agentraft_ray._values.codec import Codec, decode_output, encode_output
 from agentraft_ray._values.content import files_in
 from agentraft_ray._values.file import File
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
@@ -46,7 +47,6 @@ from agentraft_ray.checkpoint._run_store import (
     RunStore,
     in_round_trips,
 )
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     ForeignKey,
     InvalidConfig,

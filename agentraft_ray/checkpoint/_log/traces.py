@@ -29,9 +29,9 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log_reader import read_blob, read_records
 from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall

@@ -12,7 +12,7 @@ from itertools import product
 
 from agentraft_ray._protocol.messages import WaitEntry
 from agentraft_ray._util.identity import digest_of_parts, is_batch_run
-from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint._encryption import Cipher
 
 
 def batch_of(run_id: str) -> str:

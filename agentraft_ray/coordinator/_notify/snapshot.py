@@ -18,7 +18,8 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray._worker.child_runs import family_of
-from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
+from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, batch_names
 from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
 from agentraft_ray.client import Client

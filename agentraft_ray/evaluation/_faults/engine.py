@@ -47,12 +47,12 @@ from agentraft_ray.checkpoint._batches.table import (
     Transaction,
     checked_settings,
 )
+from agentraft_ray.checkpoint._encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import CheckpointStore
-from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig

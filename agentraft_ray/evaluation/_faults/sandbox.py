@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import ChildCharged, OutputProposed, waits_only_for_humans
+from agentraft_ray._result import RunResult
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.interception import current_interceptor
-from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -27,7 +28,6 @@ from agentraft_ray.evaluation._faults.recording import Recording, read_recording
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Pipeline, Task
 from agentraft_ray.pipeline._step import ray_options_of
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 

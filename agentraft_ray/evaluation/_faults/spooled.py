@@ -11,7 +11,7 @@ from typing import Any, TypeVar, overload
 
 from msgspec import msgpack
 
-from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint._encryption import Cipher
 
 __all__ = ["Spooled"]
 

@@ -18,8 +18,8 @@ from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,
 )
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._run_store import ERASED
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._wrap import coordinator_of

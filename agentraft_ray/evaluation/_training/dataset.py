@@ -23,7 +23,7 @@ from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
     numbered_cases,
 )
-from agentraft_ray.verifier.grounding import given_to
+from agentraft_ray.verifier.grounding._verifier import given_to
 
 # The number of groups with a correct output, and of groups with a wrong output.
 MIN_TRAINING_GROUPS = 10

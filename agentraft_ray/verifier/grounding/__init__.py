@@ -5,8 +5,10 @@ from typing import TYPE_CHECKING
 from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.grounding._verifier import GroundingVerifier, given_to
+    from agentraft_ray.verifier.grounding._verifier import GroundingVerifier
 else:
-    __getattr__, __dir__ = exports(__name__, {"_verifier": "GroundingVerifier given_to"})
+    __getattr__, __dir__ = exports(__name__, {"_verifier": "GroundingVerifier"})
 
-__all__ = ["GroundingVerifier", "given_to"]
+__all__ = [
+    "GroundingVerifier",
+]

@@ -14,8 +14,8 @@ import pytest
 from agentraft_ray import Task, wrap
 from agentraft_ray._protocol.records import OwnerClaimed, Record, StepCommitted
 from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from benchmarks.chaos import campaign as report
 from benchmarks.chaos.campaign import Audited, Case, Findings, Runs, audit, faults, trouble_of

@@ -25,12 +25,13 @@ from agentraft_ray import (
 from agentraft_ray._util.locations import _Directory
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles, expiry_of
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns
 from agentraft_ray.checkpoint.redis._archiver import Archiver
 from agentraft_ray.checkpoint.redis._group_commit import GroupCommit
-from agentraft_ray.client import Client, RunFilter, audit_file
+from agentraft_ray.client import Client, RunFilter
+from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.errors import (
     ArchiveFileMissing,
     MissingExtra,

@@ -12,7 +12,7 @@ import promql_parser
 import pytest
 import yaml
 
-from agentraft_ray.telemetry.metrics import METRICS, exported_names
+from agentraft_ray.telemetry._metrics import METRICS, exported_names
 
 OBSERVE = Path(__file__).resolve().parents[3] / "cluster" / "deploy" / "observe"
 DASHBOARD = json.loads((OBSERVE / "grafana.json").read_text())

@@ -15,8 +15,9 @@ from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import PROMPT_VERSION, LLMVerifier, VerifyInput
+from agentraft_ray.verifier import LLMVerifier, VerifyInput
 from agentraft_ray.verifier import _prompt as prompt
+from agentraft_ray.verifier._prompt import PROMPT_VERSION
 from tests.conformance.injections import ATTACKS, Attack, InjectionSite, attacked
 from tests.verifier.llm.obedient_models import ObedientModel, QuotingModel, instructions_in
 

@@ -18,13 +18,8 @@ from agentraft_ray._values.content import windows
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
-from agentraft_ray.verifier import (
-    DEFAULT_MODELS,
-    PROMPT_VERSION,
-    Completion,
-    LLMVerifier,
-    VerifyInput,
-)
+from agentraft_ray.verifier import DEFAULT_MODELS, Completion, LLMVerifier, VerifyInput
+from agentraft_ray.verifier._prompt import PROMPT_VERSION
 
 
 def verdict_json(verdict="PASS", confidence=0.9, **more):

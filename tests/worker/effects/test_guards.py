@@ -30,7 +30,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, LogCorrupted, NonRetryableError
 from agentraft_ray.guard import SyncGuardTrace
 from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
-from agentraft_ray.telemetry import metrics
+from agentraft_ray.telemetry import _metrics as metrics
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.plain_agent import agent_run, call_tool

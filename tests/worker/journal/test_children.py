@@ -22,9 +22,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable
 from tests.conformance.stores import until

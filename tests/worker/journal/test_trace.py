@@ -32,9 +32,9 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec, encode_arguments, encode_view
 from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray.checkpoint._encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import decode_view
-from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.client._cases import cases_of_runs
 from agentraft_ray.errors import AgentRaftError, CallFailed, LogCorrupted
