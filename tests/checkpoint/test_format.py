@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,9 @@ import pytest
 from agentraft_ray import Checkpoint, Pipeline, RedisCheckpointStore, Step, Task, __version__, wrap
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.client import Client
-from agentraft_ray.errors import StoreError
+from agentraft_ray.errors import InvalidConfig, StoreError
+from agentraft_ray.pipeline import ErrorBound
+from agentraft_ray.verifier import Proportion
 from tests.checkpoint.servers import TestServer, binaries, running, running_cluster
 
 pytestmark = pytest.mark.server
@@ -141,14 +144,41 @@ async def test_no_server_starts_in_an_old_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_old_archive_files_are_kept_and_not_read(server: TestServer, tmp_path: Path) -> None:
-    expired = tmp_path / "agentraft" / "20200101T000000Z-1-0123abcd.parquet"
+@pytest.mark.parametrize(("ending", "message"), [("", OLD), ("-v4", "got format 4 of AgentRaft")])
+async def test_old_archive_is_rejected(
+    server: TestServer, tmp_path: Path, ending: str, message: str
+) -> None:
+    expired = tmp_path / "agentraft" / f"20200101T000000Z-1-0123abcd{ending}.parquet"
     expired.parent.mkdir()
     expired.write_bytes(b"old")
-    await greet(store := RedisCheckpointStore(server.url, archive=tmp_path))
-    await Client(store).archive()
-    await Client(store).erase("run")
-    await store.close()
-    assert expired.read_bytes() == b"old"
-    with pytest.raises(StoreError, match=OLD):
+    with pytest.raises(StoreError, match=f"{message}.* move the archive aside"):
+        await greet(RedisCheckpointStore(server.url, archive=tmp_path))
+    with pytest.raises(StoreError, match=message):
         open_dataset(tmp_path)
+    await greet(RedisCheckpointStore(server.url))
+    store = RedisCheckpointStore(server.url, archive=tmp_path)
+    with pytest.raises(StoreError, match=message):
+        await store.archive_finished()
+    await store.close()
+    assert files_in(tmp_path) == {expired: b"old"}
+
+
+def test_old_bound_is_rejected(tmp_path: Path) -> None:
+    share = Proportion(0, 100)
+    bound = ErrorBound(
+        step="read",
+        max_error_rate=0.05,
+        confidence=0.95,
+        stages=(),
+        threshold=None,
+        wrong=share,
+        review=share,
+        digests={},
+    )
+    bound.save(path := tmp_path / "bound.json")
+    assert ErrorBound.load(path) == bound
+    contents = json.loads(path.read_text())
+    del contents["format"]
+    path.write_text(json.dumps(contents))
+    with pytest.raises(InvalidConfig, match=f"{OLD}.* move the file aside"):
+        Step("read", lambda ctx: "text", calibration=path)

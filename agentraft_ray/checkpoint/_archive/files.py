@@ -202,6 +202,15 @@ class ArchiveFiles:
             if _STAGED.fullmatch(file.name.rpartition("/")[2]):
                 self.location.delete(file.name)
 
+    def check_format(self) -> None:
+        """Raise StoreError if another release has written files here."""
+        names = (_ANY_FILE.search(file.name) for file in self.location.files(self.folder))
+        for name in filter(None, names):
+            if name["format"] != FORMAT:
+                alternative = "For this release, move the archive aside, or use another location."
+                place = f"The archive {self.location.url}"
+                raise StoreError(other_format(place, name["format"], alternative))
+
     def delete(self, name: str) -> None:
         """Delete a file and its index."""
         self.location.delete(self._path(name))
@@ -242,15 +251,11 @@ def open_dataset(
         from pyarrow import dataset  # noqa: PLC0415
 
     files = ArchiveFiles(open_location(location), prefix)
+    files.check_format()
     filesystem, root = files.location.arrow()
     paths = [
         f"{root}/{file.name}"
         for file in files.location.files(files.folder)
         if file.name.endswith(".parquet")
     ]
-    for name in filter(None, map(_ANY_FILE.search, paths)):
-        if name["format"] != FORMAT:
-            alternative = "For this release, move the archive aside, or use another location."
-            place = f"The archive {files.location.url}"
-            raise StoreError(other_format(place, name["format"], alternative))
     return dataset.dataset(paths, schema(), "parquet", filesystem)

@@ -115,6 +115,13 @@ class ArchivedRuns:
         self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}
         self._group = lru_cache(_CACHED_GROUPS)(self._read_group)
         self._missing = ThrottledWarning()
+        self._is_format_checked = False
+
+    async def check_format(self) -> None:
+        """Raise StoreError if another release has written the archive, or OSError if unreadable."""
+        if self.own_files is not None and not self._is_format_checked:
+            await self.run(self.own_files.check_format)
+            self._is_format_checked = True
 
     def clear_caches(self) -> None:
         """Clear the cached file indexes and row groups."""

@@ -171,6 +171,7 @@ class Archiver:
 
         Archiving stops early if `should_continue` returns False after a file.
         """
+        await self._archived.check_format()
         survey = await self._catalog.survey()
         for file in survey.files:
             if file.is_pending:

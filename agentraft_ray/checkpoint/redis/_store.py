@@ -99,6 +99,7 @@ from agentraft_ray.errors import (
     ArchiveFileMissing,
     ForeignKey,
     InvalidConfig,
+    MissingExtra,
     StoreError,
     StoreUnavailable,
 )
@@ -112,6 +113,7 @@ _QUEUE_TTL_MS = 600_000
 # Restoring is retried, because an archiver may archive the run again before it is reopened.
 _MAX_RESTORES = 5
 _CHUNK = 500  # Runs checked per round trip of a sweep.
+_ARCHIVE_CHECK_S = 5.0
 _MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
 
 
@@ -399,7 +401,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             StoreUnavailable: The server cannot be reached.
             DurabilityUnverified: The server does not provide the configured durability.
             ForeignKey: A key under the prefix holds a value of an unexpected type.
-            StoreError: The user lacks a required permission, or another release wrote the store.
+            StoreError: The user lacks a required permission, or another release wrote the store
+                or its archive.
         """
         await self._calls.revive()
         for key, ours in (
@@ -423,6 +426,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         # Check every server, because a writer checks only the servers that it writes to.
         await self._calls.read(self._calls.verify, "")
         await self._calls.load_scripts()
+        # Runs continue without their archive, whose writer repeats this check.
+        with contextlib.suppress(OSError, MissingExtra):
+            async with asyncio.timeout(_ARCHIVE_CHECK_S):
+                await self._archived.check_format()
 
     async def close(self) -> None:
         """Finish the calls in flight and close all connections. The store can be reopened."""
