@@ -32,7 +32,7 @@ from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded
 from agentraft_ray.serve._services import Opening, local_services
 from agentraft_ray.serve.settings import ServeSettings, reject_settings, require_tokens, tokens_of
 
-__all__ = ["create_app", "from_settings"]
+__all__ = ["from_settings"]
 
 _log = logging.getLogger("agentraft_ray.serve")
 

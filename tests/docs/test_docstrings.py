@@ -7,8 +7,10 @@ import contextlib
 import importlib
 import inspect
 import pkgutil
+import re
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,7 @@ import agentraft_ray
 from agentraft_ray.errors import InvalidConfig
 
 INTERNAL = ("agentraft_ray.actors", "agentraft_ray.serve.configured")
+FIRST_SDK = {"DEFAULT_MODELS", "__version__", "hint_for"}
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 
@@ -62,3 +65,18 @@ def test_public_api_has_docstrings() -> None:
     assert len(values) > 100
     found = sorted(line for value in values for line in check(value))
     assert not found, "\n".join(found)
+
+
+@pytest.mark.slow
+def test_public_functions_and_constants_are_documented() -> None:
+    """A class may be public because users receive it. Any other name needs a page or an example."""
+    root = Path(agentraft_ray.__file__).resolve().parents[1]
+    files = (*root.glob("docs/**/*.md"), *root.glob("examples/**/*.py"))
+    mentioned = {word for file in files for word in re.findall(r"\w+", file.read_text())}
+    names = {
+        name
+        for module in map(importlib.import_module, public_modules())
+        for name in getattr(module, "__all__", ())
+        if name.islower() or name.isupper()
+    }
+    assert names - mentioned - FIRST_SDK == set()
