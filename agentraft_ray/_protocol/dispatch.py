@@ -415,7 +415,6 @@ def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
     """Verify a merged output, draw more samples, or end a stage that has left disputes."""
     run.close_call(attempt, event.call.number)
     count = event.count
-    stage = run.state.stage(attempt.step)
     poll = run.state.poll(attempt.step)
     output = None if count.data is None else run.stored(run.state.payload_of(count.data))
     if not count.wanted:
@@ -424,7 +423,6 @@ def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
                 attempt.step,
                 attempt.lineage,
                 attempt.number,
-                stage.number,
                 output,
                 count.key,
                 count.fields,

@@ -199,7 +199,7 @@ class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
     """The stored form of a plan: a block of steps, its number of repeats, and the policies.
 
     The hash is cached because every submission looks the spec up twice, in `plan_of` and
-    `fingerprint_of`. A new field would change every fingerprint, so add settings to `Policies`.
+    `fingerprint_of`.
     """
 
     name: str

@@ -307,7 +307,7 @@ def unpause(head: Head) -> None:
         head.pause = None
         head.canary_marks = b""
         head.blocked = 0
-        head.pause_failure = None
+        head.pause_failure = ""
         head.order.forget()
         head.disputed = ()
         head.disputed_since = head.ended
