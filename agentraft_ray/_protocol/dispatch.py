@@ -415,6 +415,7 @@ def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
     """Verify a merged output, draw more samples, or end a stage that has left disputes."""
     run.close_call(attempt, event.call.number)
     count = event.count
+    stage = run.state.stage(attempt.step)
     poll = run.state.poll(attempt.step)
     output = None if count.data is None else run.stored(run.state.payload_of(count.data))
     if not count.wanted:
