@@ -12,7 +12,7 @@ from agentraft_ray._protocol.command_types import (
     Edit,
     LoggedCommand,
     Pick,
-    Unreadable,
+    UnreadableCommand,
     Wake,
 )
 from agentraft_ray._protocol.state import RunState
@@ -35,7 +35,7 @@ def command_of(
         Cancel(command_id, by),
         Wake(command_id, by),
     )
-    return next((it for it in commands if it.kind == kind), Unreadable(command_id))
+    return next((it for it in commands if it.kind == kind), UnreadableCommand(command_id))
 
 
 def decision_command(

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from agentraft_ray import InMemoryCheckpointStore
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.errors import StoreError
 
 
@@ -16,13 +16,13 @@ class InterceptedStore(InMemoryCheckpointStore):
     def append_now(self, entries: Sequence[AppendEntry]) -> None:
         return None
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         answers = await asyncio.gather(*map(self.append, entries), return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException) and not isinstance(answer, StoreError):
                 raise answer
         return answers  # type: ignore[return-value]
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         with self._lock:
             return self.table.append(entry)

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from agentraft_ray._engine.scheduler import ActiveRun, Scheduler
 from agentraft_ray.checkpoint._log.commands import cancel_children
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.errors import StoreError
 
 __all__ = ["AppendQueue"]
@@ -40,7 +40,9 @@ class AppendQueue(Generic[R]):
         logs: RunLogs,
         max_runs: int,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        appended: Callable[[Sequence[tuple[R, AppendEntry]], Sequence[Answer | StoreError]], None]
+        appended: Callable[
+            [Sequence[tuple[R, AppendEntry]], Sequence[AppendAnswer | StoreError]], None
+        ]
         | None = None,
     ) -> None:
         self.refused = 0
@@ -128,7 +130,7 @@ class AppendQueue(Generic[R]):
             elif self._scheduler.appends:
                 self.want()
 
-    async def _answers(self, entries: list[AppendEntry]) -> list[Answer | StoreError]:
+    async def _answers(self, entries: list[AppendEntry]) -> list[AppendAnswer | StoreError]:
         try:
             answers = await self._store.append_many(entries)
         except StoreError as error:
@@ -139,5 +141,5 @@ class AppendQueue(Generic[R]):
                 StoreError(f"the store failed to append: {type(error).__name__}: {error}")
                 for _ in entries
             ]
-        self.refused += len(answers) - list(map(type, answers)).count(Answer)
+        self.refused += len(answers) - list(map(type, answers)).count(AppendAnswer)
         return answers

@@ -30,7 +30,7 @@ from agentraft_ray.checkpoint._log.run_log import (
     append_entry,
     changed_between,
 )
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, Command, RunMeta
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 
@@ -77,7 +77,7 @@ class Recovery:
 
     async def claim(
         self, run_id: str, meta: RunMeta, trace: RunTrace | None, code: OwnerCode | None
-    ) -> Answer:
+    ) -> AppendAnswer:
         """Try to take ownership of a run, and return the store's reply; see `RunLogs.claim`.
 
         Call `restore` only if the reply is APPENDED, which means success.
@@ -87,7 +87,10 @@ class Recovery:
         return await self._logs.claim(run_id, self._owner, meta, epoch, context, code)
 
     async def restore(
-        self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None
+        self,
+        run_id: str,
+        claimed: AppendAnswer,
+        note: Callable[[RunState, Record], None] | None = None,
     ) -> Recovered:
         """Rebuild an owned run from its log, calling `note` with each new state and record.
 

@@ -72,7 +72,13 @@ from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import described, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint._run_store import (
+    AnswerKind,
+    AppendAnswer,
+    AppendEntry,
+    Command,
+    RunStore,
+)
 from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
@@ -152,7 +158,7 @@ class ActiveRun:
         self.seen: set[str] | None = None
         self.announced_waits: tuple[Wait, ...] | None = None
         self.wake_at: float | None = None
-        self.acknowledged = Answer(AnswerKind.APPENDED, state.token, state.index, state.head)
+        self.acknowledged = AppendAnswer(AnswerKind.APPENDED, state.token, state.index, state.head)
         self.trace = trace
         if trace is not None:
             trace.follow(state.token.epoch, state.traced_epochs[0])
@@ -163,7 +169,7 @@ class ActiveRun:
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
 
-    def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
+    def appended(self, answer: AppendAnswer) -> tuple[Sequence[AnyCommand], int]:
         """Process the store's confirmation of a write.
 
         Return the commands that may now run, and the number of steps that the write committed.
@@ -320,7 +326,7 @@ class SchedulerHost(Protocol[R_contra]):
     def on_waiting(self, run: R_contra) -> None:
         """Handle a run that has started a long wait, or was released if `run.is_gone` is set."""
 
-    def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
+    def on_refused(self, run: R_contra, answer: AppendAnswer | StoreError) -> None:
         """Handle a run that was dropped because the store rejected its append."""
 
     def on_broken(self, run: R_contra, error: Exception) -> None:
@@ -594,14 +600,14 @@ class Scheduler(Generic[R]):
         ]
 
     def appended(
-        self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]
+        self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[AppendAnswer | StoreError]
     ) -> None:
         """Process the store's replies to a batch of appends. A failure affects only its own run."""
         now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
                 continue
-            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.APPENDED:
+            if not isinstance(answer, AppendAnswer) or answer.kind is not AnswerKind.APPENDED:
                 self.refused(run, answer)
                 continue
             try:
@@ -612,7 +618,7 @@ class Scheduler(Generic[R]):
                 self._drop_broken(run, error)
         self.advance()
 
-    def refused(self, run: R, answer: Answer | StoreError) -> None:
+    def refused(self, run: R, answer: AppendAnswer | StoreError) -> None:
         """Drop a run whose append the store has rejected."""
         if not run.is_gone:
             self.drop(run)

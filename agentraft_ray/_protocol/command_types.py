@@ -25,7 +25,7 @@ __all__ = [
     "Release",
     "ReviewCommand",
     "SentBack",
-    "Unreadable",
+    "UnreadableCommand",
     "Wake",
 ]
 
@@ -192,7 +192,7 @@ class Ending(BaseCommand, frozen=True, tag="ending"):
         return True
 
 
-class Unreadable(BaseCommand, frozen=True, tag="unreadable"):
+class UnreadableCommand(BaseCommand, frozen=True, tag="unreadable"):
     """The placeholder of a command that cannot be decoded, with which it leaves the inbox."""
 
 
@@ -210,5 +210,5 @@ LoggedCommand = (
     | Wake
     | AddParent
     | Ending
-    | Unreadable
+    | UnreadableCommand
 )

@@ -30,7 +30,7 @@ from agentraft_ray.batch._renames import keyed_chunks, rename_rows
 from agentraft_ray.batch._revisions import claimed, compared, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
-from agentraft_ray.batch._spool import Edit, Spool
+from agentraft_ray.batch._spool import RowEdit, Spool
 from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
@@ -323,7 +323,7 @@ class Planner:
         is_selected = is_selected or (selection is not None and await selection.matches(seen))
         new = self._queued(seen, is_selected=is_selected)
         if new != old:
-            self._spool.add_edit(Edit(old.position, old.status, old.generation, is_selected))
+            self._spool.add_edit(RowEdit(old.position, old.status, old.generation, is_selected))
         is_missing = self._has_input and row is None
         is_startable = not new.has_run and (
             new.status == "pending" or (new.status == "failed" and bool(row and row.task))
@@ -557,7 +557,7 @@ class Planner:
                 self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
             )
 
-    def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
+    def _edited(self, edit: RowEdit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
         entry = _withdrawn(edit, self._compared(entry, row))
         entry = self._queued(entry, is_selected=edit.is_selected and is_same)
@@ -617,7 +617,7 @@ async def corrections(
         yield rows
 
 
-def _withdrawn(edit: Edit, entry: Entry) -> Entry:
+def _withdrawn(edit: RowEdit, entry: Entry) -> Entry:
     """Return the entry, which is held if it is gone but has started since it was planned."""
     if entry.is_gone and edit.status == "pending" and entry.status in ("running", "waiting"):
         return replace(entry, correction=Correction(b"", None, None))

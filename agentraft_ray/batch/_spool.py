@@ -13,12 +13,12 @@ from agentraft_ray.batch._input import InputRow
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["Edit", "Rename", "Spool"]
+__all__ = ["Rename", "RowEdit", "Spool"]
 
 _decode_row = msgpack.Decoder(InputRow).decode
 
 
-class Edit(NamedTuple):
+class RowEdit(NamedTuple):
     """A row that a plan changes, and the state in which the plan found it."""
 
     position: int
@@ -122,14 +122,14 @@ class Spool:
         while chunk := cursor.fetchmany(CHUNK_ROWS):
             yield list(self._rows(chunk))
 
-    def add_edit(self, edit: Edit) -> None:
+    def add_edit(self, edit: RowEdit) -> None:
         self._db.execute("INSERT INTO edits VALUES (?, ?, ?, ?)", edit)
 
-    def edits(self) -> Iterator[list[Edit]]:
+    def edits(self) -> Iterator[list[RowEdit]]:
         """Yield the edits in chunks."""
         cursor = self._db.execute("SELECT * FROM edits")
         while chunk := cursor.fetchmany(CHUNK_ROWS):
-            yield list(map(Edit._make, chunk))
+            yield list(map(RowEdit._make, chunk))
 
     def close(self) -> None:
         self._db.close()

@@ -51,8 +51,8 @@ from agentraft_ray.errors import (
 __all__ = [
     "MAX_QUEUE_ENTRIES",
     "Admission",
-    "Answer",
     "AnswerKind",
+    "AppendAnswer",
     "AppendEntry",
     "ArchivePointer",
     "ArchiveReport",
@@ -284,7 +284,7 @@ class AnswerKind(str, Enum):
     NO_BLOB = "no_blob"
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AppendAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The store's response to an append, with the state of the log afterwards.
 
     Attributes:
@@ -445,12 +445,12 @@ class RunStore(ABC):
             InvalidConfig: A run id is invalid.
         """
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         """Perform one append, and raise its error. See `append_many`."""
         return _only(await self.append_many([entry]))
 
     @abstractmethod
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         """Perform several appends independently of each other.
 
         Entries for the same run are applied in order. Only the latest append is deduplicated on a
@@ -468,7 +468,7 @@ class RunStore(ABC):
                 Nothing is sent in that case.
         """
 
-    def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
+    def append_now(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer] | None:
         """Perform several appends synchronously, if the store supports that.
 
         Args:

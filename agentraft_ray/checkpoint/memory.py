@@ -29,8 +29,8 @@ from agentraft_ray.checkpoint._run_store import (
     MAX_INBOX,
     MAX_QUEUE_ENTRIES,
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     Command,
     NewRun,
@@ -167,20 +167,20 @@ class LogTable:
         )
         return Admission(True, row.meta())
 
-    def append(self, entry: AppendEntry) -> Answer:
+    def append(self, entry: AppendEntry) -> AppendAnswer:
         """Append an entry if all its preconditions hold. See `AnswerKind`."""
         row = self._row(entry.run_id)
         if row is None:
             return self._answer_without_log(entry)
         if self.is_duplicate(row, entry):
-            return Answer(
+            return AppendAnswer(
                 AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
             )
         refusal = self.refusal(row, entry)
         if refusal is not None:
-            return Answer(refusal, row.token, len(row.records), row.head)
+            return AppendAnswer(refusal, row.token, len(row.records), row.head)
         self._write(row, entry)
-        return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
+        return AppendAnswer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
 
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
         """Return True if this exact append is the last one in the log.
@@ -278,17 +278,17 @@ class LogTable:
         row.inbox.clear()
         self.runs[run_id] = self.runs.pop(run_id)  # Make it the newest unfinished run.
 
-    def _answer_without_log(self, entry: AppendEntry) -> Answer:
+    def _answer_without_log(self, entry: AppendEntry) -> AppendAnswer:
         tombstone = self._tombstone(entry.run_id)
         if tombstone is None:
-            return Answer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
+            return AppendAnswer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
         if tombstone.token == entry.token and tombstone.last_append == entry.append_id:
-            return Answer(
+            return AppendAnswer(
                 AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
             )
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if tombstone.token == expected else AnswerKind.FENCED
-        return Answer(kind, tombstone.token, 0, tombstone.head)
+        return AppendAnswer(kind, tombstone.token, 0, tombstone.head)
 
     def erase_run(self, run_id: str) -> None:
         """Replace a run in any state with a permanent tombstone."""
@@ -628,13 +628,13 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return Admission(True, self.table.runs[new.run_id].meta())
         return admission
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         """Perform several appends, and return the outcome for each in order."""
         check_entries(entries)
         with self._lock:
             return list(map(self.table.append, entries))
 
-    def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
+    def append_now(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer] | None:
         """Perform appends synchronously, and return their outcomes."""
         with self._lock:
             return list(map(self.table.append, entries))

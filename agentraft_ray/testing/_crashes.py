@@ -10,7 +10,7 @@ from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, Task
 from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from agentraft_ray.errors import InvalidConfig, StoreError
 
 __all__ = ["CrashingHost", "MakeCoordinator", "Reviewer", "run_answering"]
@@ -118,10 +118,10 @@ class _Store(InMemoryCheckpointStore):
     def append_now(self, entries: Sequence[AppendEntry]) -> None:
         return None
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         return [self._append(entry) for entry in entries]
 
-    def _append(self, entry: AppendEntry) -> Answer | StoreError:
+    def _append(self, entry: AppendEntry) -> AppendAnswer | StoreError:
         try:
             self._check_alive()
             self._host.before_append(entry)

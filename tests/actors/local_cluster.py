@@ -53,7 +53,7 @@ from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint._log.run_log import task_record
-from agentraft_ray.checkpoint._run_store import Admission, Answer, AppendEntry, NewRun
+from agentraft_ray.checkpoint._run_store import Admission, AppendAnswer, AppendEntry, NewRun
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis._connections import Reply
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, frame, sha1
@@ -349,7 +349,7 @@ class WriteInterceptor:
         )
         return await self._admit_many(admissions)
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         self._cluster.tally.note_sent(*entries)
         return await self._append_many(entries)
 

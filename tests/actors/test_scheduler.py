@@ -38,7 +38,7 @@ from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import cancel_command
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
@@ -198,7 +198,9 @@ def store_appends(scheduler: Scheduler[LiveRun]) -> None:
     scheduler.appended(
         taken,
         [
-            Answer(AnswerKind.APPENDED, item.token, item.index + len(item.records), item.new_head)
+            AppendAnswer(
+                AnswerKind.APPENDED, item.token, item.index + len(item.records), item.new_head
+            )
             for _, item in taken
         ],
     )

@@ -14,8 +14,8 @@ import redis
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.checkpoint._run_store import (
-    Answer,
     AnswerKind,
+    AppendAnswer,
     Command,
     NewRun,
     RunMeta,
@@ -112,7 +112,7 @@ async def test_appends_continue_but_leases_fail_without_store_actor(
         await impatient.renew_lease("owner", 5)
     await impatient.close()
     answers = await store.append_many([writer.entry(b"one") for writer in writers])
-    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+    assert [answer.kind for answer in answers if isinstance(answer, AppendAnswer)] == [
         AnswerKind.APPENDED
     ] * 4
     assert await store.push_command(writers[0].run_id, Command("c", b"body"))
@@ -130,7 +130,7 @@ async def test_append_with_lost_reply_is_applied_once() -> None:
             lost = proxy.lost
             proxy.lose(sha1(TRANSITION).encode())
             answers = await store.append_many([writer.entry(b"one") for writer in writers])
-            assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+            assert [answer.kind for answer in answers if isinstance(answer, AppendAnswer)] == [
                 AnswerKind.APPENDED
             ] * 3
             assert proxy.lost == lost + 1
@@ -159,7 +159,7 @@ async def test_outage_leaves_outcome_of_each_append_unknown() -> None:
             )
         server.start()
         answers = await store.append_many(entries)
-        assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+        assert [answer.kind for answer in answers if isinstance(answer, AppendAnswer)] == [
             AnswerKind.APPENDED
         ] * 3
         assert [len(await store.read(writer.run_id)) for writer in writers] == [3, 3, 3]
@@ -177,7 +177,7 @@ async def test_large_append_batch_returns_result_per_entry(store: ClusterStore) 
     ]
     entries[7] = LogWriter(store, new_run_id(), OwnerToken(1, "owner")).entry(b"lost")
     answers = await store.append_many(entries)
-    kinds = [answer.kind.value for answer in answers if isinstance(answer, Answer)]
+    kinds = [answer.kind.value for answer in answers if isinstance(answer, AppendAnswer)]
     expected = ["moved" if number % 10 == 3 else "appended" for number in range(1_000)]
     expected[7] = "missing"
     assert kinds == expected

@@ -609,7 +609,7 @@ def test_old_server_is_rejected_for_newer_data(
     _path_with(tmp_path / "bin", monkeypatch, redis_server="Redis server v=6.2.14 sha=00000000:0")
     assert find_server(tmp_path / "home").version == (6, 2, 14)
     (tmp_path / "home" / "appendonlydir").mkdir(parents=True)
-    (tmp_path / "home" / "format-4").touch()
+    (tmp_path / "home" / "format-5").touch()
     with pytest.raises(InvalidConfig, match=r"incompatible with Redis 6\.2\.14"):
         EmbeddedServer(tmp_path / "home").ensure()
 

@@ -24,7 +24,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint._encryption import EncryptingCipher
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.client import Client, Decision, RunFilter
 from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.client._summaries import statuses_of
@@ -401,7 +401,7 @@ async def test_interrupted_fork_does_not_run_until_repeated(
     class Breaking(InterceptedStore):
         appends_left = 1_000
 
-        async def append(self, entry: AppendEntry) -> Answer:
+        async def append(self, entry: AppendEntry) -> AppendAnswer:
             if not self.appends_left:
                 raise StoreUnavailable("the store does not answer", url="memory", waited_s=0.0)
             self.appends_left -= 1
@@ -646,7 +646,7 @@ async def test_cancel_succeeds_when_run_is_resumed_concurrently(
     await graph(store).run(Task("t", id="r"))
     plain, appended = store.append, []
 
-    async def stolen(entry: AppendEntry) -> Answer:
+    async def stolen(entry: AppendEntry) -> AppendAnswer:
         if not appended:
             appended.append(entry)
             await wrap(GRAPH, store=store, limits=QUICK).resume("r")

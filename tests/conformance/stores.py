@@ -27,8 +27,8 @@ from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
     MAX_DOCUMENT_BYTES,
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     Command,
     NewRun,
@@ -95,21 +95,21 @@ class LogWriter:
             self.run_id, self.token, b"append-%d" % self._appends, records=records, **kwargs
         )
 
-    async def send(self, entry: AppendEntry) -> Answer:
+    async def send(self, entry: AppendEntry) -> AppendAnswer:
         """Append `entry`, and advance the tracked position if the append succeeds."""
         answer = await self.store.append(entry)
         if answer.kind is AnswerKind.APPENDED:
-            assert answer == Answer(
+            assert answer == AppendAnswer(
                 AnswerKind.APPENDED, self.token, entry.index + len(entry.records), entry.new_head
             ), answer
             self.index, self.head = answer.index, answer.head
         return answer
 
-    async def write(self, *records: bytes, **overrides: Any) -> Answer:
+    async def write(self, *records: bytes, **overrides: Any) -> AppendAnswer:
         """Append `records` to the log and return the store's response."""
         return await self.send(self.entry(*records, **overrides))
 
-    async def claim(self, meta: RunMeta, *, epoch: int | None = None) -> Answer:
+    async def claim(self, meta: RunMeta, *, epoch: int | None = None) -> AppendAnswer:
         """Take over ownership of the run from its current owner.
 
         Args:
@@ -400,7 +400,7 @@ class StoreConformance:
                 {"head": digest(b"other")},
             ):
                 answer = await store.append(writer.entry(b"lost", **wrong))
-                assert answer == Answer(
+                assert answer == AppendAnswer(
                     AnswerKind.MOVED, writer.token, writer.index, writer.head
                 ), (
                     wrong,
@@ -481,7 +481,7 @@ class StoreConformance:
             entries[3] = new[3].entry(b"claimed", claim=writers[3].token)
             entries[4] = new[4].entry(b"claimed", claim=writers[4].token)
             answers = await store.append_many(entries)
-            kinds = [answer.kind.value for answer in answers if isinstance(answer, Answer)]
+            kinds = [answer.kind.value for answer in answers if isinstance(answer, AppendAnswer)]
             assert kinds == ["appended", "moved", "missing", "leased", "appended", "appended"]
             assert await store.append_many(entries[:1]) == answers[:1], (
                 "a repeated entry must return its original result"
@@ -514,7 +514,7 @@ class StoreConformance:
                 for number, writer in enumerate(writers)
             ]
             answers = await store.append_many(claims)
-            kinds = [answer.kind for answer in answers if isinstance(answer, Answer)]
+            kinds = [answer.kind for answer in answers if isinstance(answer, AppendAnswer)]
             assert kinds == [AnswerKind.APPENDED, AnswerKind.MOVED] * 300
             found = await store.metas(ids)
             assert [meta.index for meta in found if isinstance(meta, RunMeta)] == [2, 1] * 300
@@ -533,7 +533,7 @@ class StoreConformance:
                 entries.append(writer.entry(b"%d" % number, claim=claimed))
                 writer.index, writer.head = writer.index + 1, entries[-1].new_head
             answers = await store.append_many(entries)
-            assert [answer.index for answer in answers if isinstance(answer, Answer)] == [
+            assert [answer.index for answer in answers if isinstance(answer, AppendAnswer)] == [
                 3,
                 4,
                 5,
@@ -591,7 +591,7 @@ class StoreConformance:
                     answer = await stale.write(
                         b"stale %d" % number, status="finished", outcome="wrong"
                     )
-                    assert answer == Answer(AnswerKind.FENCED, new.token, new.index, new.head)
+                    assert answer == AppendAnswer(AnswerKind.FENCED, new.token, new.index, new.head)
                     assert await state(store, stale.run_id) == before
                     assert (await new.write(b"new %d" % number)).kind is AnswerKind.APPENDED
 
@@ -606,7 +606,7 @@ class StoreConformance:
             new = LogWriter(store, stale.run_id, OwnerToken(0, "new"))
             await new.claim(await get_meta(store, stale.run_id))
             answer = await store.append(entry)
-            assert answer == Answer(AnswerKind.FENCED, new.token, new.index, new.head)
+            assert answer == AppendAnswer(AnswerKind.FENCED, new.token, new.index, new.head)
 
     async def test_token_must_match_epoch_and_owner(self) -> None:
         """Check that both the epoch and the owner of a token must match."""
@@ -1031,7 +1031,9 @@ class StoreConformance:
             rejected = await store.append(
                 writer.entry(b"one", needs_blobs=(name,), blobs=((b"other", b"x"),))
             )
-            assert rejected == Answer(AnswerKind.NO_BLOB, writer.token, writer.index, writer.head)
+            assert rejected == AppendAnswer(
+                AnswerKind.NO_BLOB, writer.token, writer.index, writer.head
+            )
             assert await state(store, writer.run_id) == before
             assert await store.blob(writer.run_id, b"other") is None
             assert (

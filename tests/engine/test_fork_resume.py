@@ -37,7 +37,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.errors import (
@@ -604,7 +604,7 @@ class FailingStore(InterceptedStore):
         self._check("renew_lease")
         await super().renew_lease(owner, ttl_s)
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         self._check("append")
         return await super().append(entry)
 

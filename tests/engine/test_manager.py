@@ -21,7 +21,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint._log import command_queue
 from agentraft_ray.checkpoint._log.commands import cancel_command
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from tests.stores import InterceptedStore
@@ -190,7 +190,7 @@ async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.Mon
     monkeypatch.setattr("agentraft_ray._engine.manager.run_manager._MAX_APPEND_RUNS", 1)
 
     class HangingStore(InterceptedStore):
-        async def append(self, entry: AppendEntry) -> Answer:
+        async def append(self, entry: AppendEntry) -> AppendAnswer:
             return await asyncio.Future()
 
     async with asyncio.timeout(WAIT_S), wrap(Pipeline([work]), store=HangingStore()) as coordinator:

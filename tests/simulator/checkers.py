@@ -12,7 +12,7 @@ from agentraft_ray._protocol.messages import Verify
 from agentraft_ray._protocol.records import decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray.breaker._scoped import Permit
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from tests.simulator.invariants import EXECUTION_INVARIANTS, RECORD_INVARIANTS
 from tests.simulator.log_model import LogModel
 from tests.simulator.tally import Execution, Grant, Tally, Violation
@@ -46,7 +46,7 @@ class Checkers:
     def appended(
         self,
         entry: AppendEntry,
-        answer: Answer,
+        answer: AppendAnswer,
         before: int,
         records: list[bytes],
         lease_alive: bool,

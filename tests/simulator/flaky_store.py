@@ -13,8 +13,8 @@ import msgspec
 
 from agentraft_ray.checkpoint._run_store import (
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     Command,
     NewRun,
@@ -47,7 +47,7 @@ class _CheckedTable(LogTable):
             self.world.note("admit", run_id)
         return answer
 
-    def append(self, entry: AppendEntry) -> Answer:
+    def append(self, entry: AppendEntry) -> AppendAnswer:
         world, row, claimed = self.world, self.runs[entry.run_id], entry.claim
         before = len(row.records)
         is_held = (
@@ -277,12 +277,12 @@ class Connection:
     def append_now(self, entries: Sequence[AppendEntry]) -> None:
         return None
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         return (await self.append_many([entry]))[0]
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer]:
         self._on_append(entries)
-        answers: list[Answer] = await self._send(
+        answers: list[AppendAnswer] = await self._send(
             self._server.write, lambda: list(map(self._server.table.append, entries))
         )
         for entry in entries:

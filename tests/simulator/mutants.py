@@ -23,13 +23,13 @@ from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol import (
     blame,
     calls,
-    command_types,
     commands,
     dispatch,
     transitions,
     verification,
 )
 from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.command_types import Answer
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.machine import RunMachine
@@ -64,7 +64,7 @@ from agentraft_ray._worker import field_votes
 from agentraft_ray.breaker._scoped import ScopedBreakers
 from agentraft_ray.checkpoint._log import run_log
 from agentraft_ray.checkpoint._log.lease import Owner
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 
@@ -113,7 +113,7 @@ def reuses_the_epoch(token: Any) -> Any:
 
 def ignores_fencing(appended: Any) -> Any:
     def accepted(answer: Any) -> Any:
-        is_fenced = isinstance(answer, Answer) and answer.kind is AnswerKind.FENCED
+        is_fenced = isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.FENCED
         return msgspec.structs.replace(answer, kind=AnswerKind.APPENDED) if is_fenced else answer
 
     return lambda self, taken, answers: appended(self, taken, list(map(accepted, answers)))
@@ -137,7 +137,9 @@ def counts_no_lapses(renew: Any) -> Any:
 
 
 def trusts_its_claim(_: Any) -> Any:
-    async def restore(self: Recovery, run_id: str, claimed: Answer, note: Any = None) -> Recovered:
+    async def restore(
+        self: Recovery, run_id: str, claimed: AppendAnswer, note: Any = None
+    ) -> Recovered:
         return Recovered(
             await self._logs.fold(run_id, note), await self._logs.store.inbox(run_id), ""
         )
@@ -174,14 +176,14 @@ def compares_epochs(_: Any) -> Any:
 
 
 def writes_a_retry_again(_: Any) -> Any:
-    def append(self: LogTable, entry: AppendEntry) -> Answer:
+    def append(self: LogTable, entry: AppendEntry) -> AppendAnswer:
         row = self.runs[entry.run_id]
         if not self.is_duplicate(row, entry):
             refusal = self.refusal(row, entry)
             if refusal is not None:
-                return Answer(refusal, row.token, len(row.records), row.head)
+                return AppendAnswer(refusal, row.token, len(row.records), row.head)
         self._write(row, entry)
-        return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
+        return AppendAnswer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
 
     return append
 
@@ -603,7 +605,7 @@ def uses_the_last_answer(apply: Any) -> Any:
 
     def overwrite(state: RunState, record: CommandTaken) -> None:
         apply(state, record)
-        if not isinstance(answer := record.command, command_types.Answer):
+        if not isinstance(answer := record.command, Answer):
             return
         step, question = questions.setdefault(answer.wait, (record.step, answer.question))
         journal = state.of(step).journal

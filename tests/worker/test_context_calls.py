@@ -34,7 +34,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint._encryption import EncryptingCipher
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.verifier import CallableVerifier
@@ -914,7 +914,7 @@ class _CancelCountingStore(InterceptedStore):
         super().__init__()
         self.told: list[int] = []
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         if entry.status == "finished" and "." not in entry.run_id:
             children = {
                 run_id: row

@@ -33,7 +33,7 @@ from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import Condition, LogWatcher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import Acknowledged, RunLogs
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, RunMeta
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, RunMeta
 from agentraft_ray.errors import (
     FingerprintMismatch,
     LogRewound,
@@ -388,7 +388,7 @@ class RunRestorer(Generic[P]):
         self,
         pending: PendingRun[P],
         hosted: P,
-        claimed: Answer,
+        claimed: AppendAnswer,
         trace: RunTrace | None,
         lapses: int,
     ) -> None:

@@ -50,7 +50,7 @@ from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs, RunLogs
 from agentraft_ray.checkpoint._log.stopping import stop_children
-from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from agentraft_ray.errors import LogCorrupted, OwnershipLost, StoreError
 
 _log = logging.getLogger("agentraft_ray")
@@ -366,7 +366,7 @@ class RunManager(Generic[P]):
         """Notify a run's followers that it has started a long wait or was released."""
         self._followers.on_waiting(run)
 
-    def on_refused(self, run: ManagedRun[P], answer: Answer | StoreError) -> None:
+    def on_refused(self, run: ManagedRun[P], answer: AppendAnswer | StoreError) -> None:
         """Handle a run that was dropped because the store rejected its append."""
         run_id = run.run_id
         if isinstance(answer, StoreError):
@@ -451,16 +451,18 @@ class RunManager(Generic[P]):
     def _mirrored(
         self,
         taken: Sequence[tuple[ManagedRun[P], AppendEntry]],
-        answers: Sequence[Answer | StoreError],
+        answers: Sequence[AppendAnswer | StoreError],
     ) -> None:
         """Update the user's checkpoint store before the runs continue."""
         for item, answer in zip(taken, answers, strict=True):
-            if isinstance(answer, Answer) and answer.kind is AnswerKind.APPENDED:
+            if isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.APPENDED:
                 self._tasks.spawn(self._mirror_append(item, answer))
             else:
                 self.scheduler.appended([item], [answer])
 
-    async def _mirror_append(self, item: tuple[ManagedRun[P], AppendEntry], answer: Answer) -> None:
+    async def _mirror_append(
+        self, item: tuple[ManagedRun[P], AppendEntry], answer: AppendAnswer
+    ) -> None:
         run = item[0]
         ready = item[0].ready
         assert ready is not None

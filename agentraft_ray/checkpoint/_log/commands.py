@@ -22,7 +22,7 @@ from agentraft_ray._protocol.command_types import (
     Ending,
     Endorse,
     ReviewCommand,
-    Unreadable,
+    UnreadableCommand,
     Wake,
 )
 from agentraft_ray._protocol.machine import RunMachine
@@ -158,7 +158,7 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> ExternalComm
         body = cipher.decrypt_blob(run_id, _blob_name(command), command.body)
         return replace(_decoder.decode(body), id=command.id)
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
-        return Unreadable(command.id)
+        return UnreadableCommand(command.id)
 
 
 def untyped_event(run_id: str, command: Command, cipher: Cipher) -> ExternalCommand:

@@ -39,8 +39,8 @@ from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, re
 from agentraft_ray.checkpoint._run_store import (
     ERASED,
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     NewRun,
     RunMeta,
@@ -327,7 +327,7 @@ class RunLogs:
         remembered: int,
         trace: str = "",
         code: OwnerCode | None = None,
-    ) -> Answer:
+    ) -> AppendAnswer:
         """Try to make `owner` the run's owner, and return the store's reply.
 
         Read the run's log only after this succeeds. `meta` is the run's current store entry, and

@@ -18,8 +18,8 @@ from agentraft_ray._util.stored_format import MARK
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     ArchivePointer,
     NewRun,
@@ -277,23 +277,23 @@ def admit_item(new: NewRun, nonce: bytes, default: Retention) -> bytes:
     return Op.ADMIT + frame(fields)
 
 
-def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
+def answer_of(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreError:
     """Decode the script's reply to an append."""
     if reply == 1:
-        return Answer(
+        return AppendAnswer(
             AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
         )
     if isinstance(reply, Exception):
         return as_store_error(reply)
     word = reply[0]
     if word == b"foreign":
-        return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
+        return AppendAnswer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
     if word == b"error":
         return StoreError(
             f"The store at {url} rejected an append to run {entry.run_id!r}: {reply[1].decode()}",
             run_id=entry.run_id,
         )
-    return Answer(_REJECTIONS[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+    return AppendAnswer(_REJECTIONS[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
 
 
 def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:

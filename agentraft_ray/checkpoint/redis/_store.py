@@ -40,8 +40,8 @@ from agentraft_ray.checkpoint._run_store import (
     MAX_INBOX,
     MAX_QUEUE_ENTRIES,
     Admission,
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     ArchivePointer,
     ArchiveReport,
@@ -502,7 +502,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             state.writer.note("keep", run_id)
         return answer
 
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         """Perform several appends, and return the outcome or error for each in order."""
         answers = await self._send_appends(entries)
         for position, entry in enumerate(entries):
@@ -514,11 +514,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return answers
 
     async def _reopen_archived(
-        self, entry: AppendEntry, answer: Answer | StoreError
-    ) -> Answer | StoreError:
+        self, entry: AppendEntry, answer: AppendAnswer | StoreError
+    ) -> AppendAnswer | StoreError:
         """Copy an archived run back to the server if `entry` reopens it, and resend the entry."""
         for _ in range(_MAX_RESTORES):
-            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.FINISHED:
+            if not isinstance(answer, AppendAnswer) or answer.kind is not AnswerKind.FINISHED:
                 return answer
             meta = await self.meta(entry.run_id)
             if meta is None or meta.expired:
@@ -526,14 +526,16 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             if meta.archived is not None:
                 await self._archived.restore(entry.run_id, meta.archived)
             [answer] = await self._send_appends([entry])
-        if isinstance(answer, Answer) and answer.kind is AnswerKind.FINISHED:
+        if isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.FINISHED:
             raise StoreUnavailable(
                 f"Run {entry.run_id!r} was archived again before it could be reopened. Try again.",
                 url=self._calls.shown_url,
             )
         return answer
 
-    async def _send_appends(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+    async def _send_appends(
+        self, entries: Sequence[AppendEntry]
+    ) -> list[AppendAnswer | StoreError]:
         if not entries:
             return []
         run_ids = check_run_ids([entry.run_id for entry in entries])

@@ -488,7 +488,7 @@ async def test_archiving_succeeds_after_unusable_location_is_replaced(
 ) -> None:
     (tmp_path / "unusable").write_text("not a directory")
     await finish(store := open_store(archive=tmp_path / "unusable"), "good")
-    with pytest.raises(FileExistsError):
+    with pytest.raises(NotADirectoryError):
         await store._archiver.archive(0)
     assert (await open_store().archive_finished()).runs == 1
 

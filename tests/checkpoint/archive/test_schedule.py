@@ -160,7 +160,7 @@ async def test_run_that_is_retried_on_a_full_server_is_listed_as_unfinished(
 async def test_expired_files_are_deleted_while_writes_fail(
     server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expired = tmp_path / "agentraft" / "20200101T000000Z-1600000000-00000000-v4.parquet"
+    expired = tmp_path / "agentraft" / "20200101T000000Z-1600000000-00000000-v5.parquet"
     expired.parent.mkdir()
     expired.touch()
     monkeypatch.setattr(Backlog, "is_due", lambda *_: True)

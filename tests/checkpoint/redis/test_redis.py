@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
 from agentraft_ray.checkpoint._run_store import (
-    Answer,
     AnswerKind,
+    AppendAnswer,
     AppendEntry,
     Command,
     NewRun,
@@ -318,7 +318,7 @@ async def test_runs_finished_in_one_batch_are_indexed_in_order(
     answers = await store.append_many(
         [*ends, again.entry(b"reopened", claim=last.token, status="parked", reopens=True)]
     )
-    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+    assert [answer.kind for answer in answers if isinstance(answer, AppendAnswer)] == [
         AnswerKind.APPENDED
     ] * 251
     assert store.tally.batches == batches + 1
@@ -599,7 +599,7 @@ async def test_write_waits_for_capacity_and_oversized_write_is_sent_alone(
     )
     assert [len(part) for part in answers] == [25, 1, 14]
     assert all(
-        isinstance(item, Answer) and item.kind is AnswerKind.APPENDED
+        isinstance(item, AppendAnswer) and item.kind is AnswerKind.APPENDED
         for part in answers
         for item in part
     )
@@ -670,7 +670,9 @@ async def test_unexpected_client_error_fails_all_pending_writes(
     assert [type(item) for item in (*first, *later)] == [StoreUnavailable] * 3
     assert len({id(item) for item in (*first, *later)}) == 3
     answers = await store.append_many(entries)
-    assert [item.kind for item in answers if isinstance(item, Answer)] == [AnswerKind.APPENDED] * 3
+    assert [item.kind for item in answers if isinstance(item, AppendAnswer)] == [
+        AnswerKind.APPENDED
+    ] * 3
 
 
 async def test_full_inbox_rejects_new_commands(store: RedisCheckpointStore) -> None:

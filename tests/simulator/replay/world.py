@@ -36,7 +36,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._protocol.waits import open_waits
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.limits import Limits
@@ -207,7 +207,7 @@ class _Store(InterceptedStore):
         self.table = process.world.table
         self._process = process
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         await self._network_delay()
         self._process.maybe_interrupt()
         row = self.table.runs.get(entry.run_id)

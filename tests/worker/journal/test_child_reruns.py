@@ -22,7 +22,7 @@ from agentraft_ray import (
     Vote,
     llm,
 )
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.errors import CallFailed, NonRetryableError
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
@@ -196,7 +196,7 @@ async def test_child_runs_again_once_despite_a_crash_at_any_append(is_replaced: 
     survivors: list[InMemoryCheckpointStore] = []
 
     class Copying(InterceptedStore):
-        async def append(self, entry: AppendEntry) -> Answer:
+        async def append(self, entry: AppendEntry) -> AppendAnswer:
             survivors.append(survivor := InMemoryCheckpointStore())
             survivor.table = copy.deepcopy(self.table)
             survivor.table.leases.clear()

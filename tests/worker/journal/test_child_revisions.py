@@ -20,7 +20,7 @@ from agentraft_ray import (
     StepContext,
     Vote,
 )
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError
 from tests.stores import InterceptedStore
@@ -261,7 +261,7 @@ async def test_child_is_forked_once_despite_a_crash_before_any_append(blame: str
     survivors: list[InMemoryCheckpointStore] = []
 
     class Copying(InterceptedStore):
-        async def append(self, entry: AppendEntry) -> Answer:
+        async def append(self, entry: AppendEntry) -> AppendAnswer:
             survivors.append(survivor := InMemoryCheckpointStore())
             survivor.table = copy.deepcopy(self.table)
             survivor.table.leases.clear()

@@ -24,7 +24,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.commands import command_event
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable
 from tests.conformance.stores import until
@@ -439,7 +439,7 @@ class LateChildStore(InterceptedStore):
             await self.is_ending.wait()
         return await super().admit_many(admissions)
 
-    async def append(self, entry: AppendEntry) -> Answer:
+    async def append(self, entry: AppendEntry) -> AppendAnswer:
         if entry.run_id == TASK.id and entry.status == "finished":
             self.is_ending.set()
             await self.may_end.wait()

@@ -11,7 +11,7 @@ import pytest
 from agentraft_ray import InMemoryCheckpointStore, StepContext
 from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray._util.blocking import is_async
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.errors import CallFailed
 from tests.stores import InterceptedStore
 from tests.worker.helpers import (
@@ -220,7 +220,7 @@ async def test_result_that_is_being_recorded_wins_over_a_cancellation(is_effect:
     service, calls = Service(), []
 
     class CancellingStore(InterceptedStore):
-        async def append(self, entry: AppendEntry) -> Answer:
+        async def append(self, entry: AppendEntry) -> AppendAnswer:
             if service.calls and calls:
                 calls.pop().cancel()
             return await super().append(entry)
