@@ -246,7 +246,7 @@ class VoteRecorder:
                 case SampleRecorded(output=output) if record.step == step and output:
                     outputs[output.digest] = recording.data(output)
                     evidence = recording.state_at(position + 1).trace_of(step).evidence
-                    draw = Draw(output.digest, evidence, record.key)
+                    draw = Draw(output.digest, evidence, record.key, has_fields=record.has_fields)
                     continue
                 case AttemptFailed() if record.step == step:
                     if record.final or record.cause == "no_majority":
