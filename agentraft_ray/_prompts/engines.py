@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, cast
 
-from agentraft_ray._providers.base import VLLM, ProviderConfig
+from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._providers.options import check_entry
-from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.registry import VLLM, split_model
 from agentraft_ray._serving.settings import EngineOptions, EngineSettings
 from agentraft_ray.errors import InvalidConfig
 

@@ -35,11 +35,10 @@ from agentraft_ray._providers import (
     generate,
 )
 from agentraft_ray._providers.attachments import Content
-from agentraft_ray._providers.base import VLLM
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions, thinking_budget
 from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
-from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
+from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
 from agentraft_ray._serving.settings import EngineOptions

@@ -1,9 +1,9 @@
 """Clients for model providers, used by verifiers and steps.
 
 Each provider has a module that wraps its official SDK and is imported on first use. `registry.py`
-lists the providers and selects one from the environment, and `complete` sends a request. SDK
-retries are disabled and every request has a timeout, because only the coordinator retries. Every
-outcome becomes a `Completion` or a `VerifierFault`.
+lists the providers, `selection.py` selects one from the environment, and `complete` sends a
+request. SDK retries are disabled and every request has a timeout, because only the coordinator
+retries. Every outcome becomes a `Completion` or a `VerifierFault`.
 """
 
 from __future__ import annotations
@@ -18,39 +18,36 @@ from typing import Any, TypeVar
 
 from agentraft_ray._providers.attachments import Content, joined
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
-from agentraft_ray._providers.callers import allow_incomplete
+from agentraft_ray._providers.callers import allow_incomplete, called_provider
 from agentraft_ray._providers.connections import (
     ProviderConnections,
     current_verdict_scope,
     loop_connections,
 )
 from agentraft_ray._providers.context_window import Probe, filled_context, truncation_of
-from agentraft_ray._providers.models import (
-    DEFAULT_MODELS,
-    TOOL_PROVIDERS,
-    Mechanism,
-    ModelTraits,
-    Thinking,
-    adapted,
-    traits_of,
-)
+from agentraft_ray._providers.models import TOOL_APIS, Mechanism, ModelTraits, Thinking, adapted
 from agentraft_ray._providers.registry import (
-    LOCAL,
-    MODEL_VARIABLE,
-    PROVIDER_VARIABLE,
+    DEFAULT_MODELS,
     PROVIDERS,
-    FoundModel,
     Provider,
     base_url_in,
     check_base_url,
-    choose,
-    find,
     secrets_of,
+    traits_of,
 )
 from agentraft_ray._providers.responses.reasoning import without_reasoning
+from agentraft_ray._providers.selection import (
+    LOCAL,
+    MODEL_VARIABLE,
+    PROVIDER_VARIABLE,
+    FoundModel,
+    choose,
+    find,
+)
 from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.outages import model_fault
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import AgentRaftError, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -215,12 +212,12 @@ async def _send(
             (system, user) if traits.system or not system else ("", joined(system, "\n\n", user))
         )
         try:
-            with allow_incomplete():
+            with allow_incomplete(), assigned(called_provider, config.provider):
                 answer = await client.send(config, traits, *prompts, timeout_s)
             break
         except Exception as error:
             rejected.add(traits)
-            other = adapted(config.provider, traits, str(error))
+            other = adapted(config.api, traits, str(error))
             if model_fault(error) is not FaultKind.BAD_REQUEST or not other or other in rejected:
                 raise
             traits = other
@@ -262,7 +259,7 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
         mechanism = found.mechanism
         if not reply.schema_json or mechanism is Mechanism.PROMPT:
             mechanism = Mechanism.PROMPT
-        elif not reply.is_strict and config.provider in TOOL_PROVIDERS:
+        elif not reply.is_strict and config.api in TOOL_APIS:
             mechanism = Mechanism.TOOL
         found = found._replace(
             mechanism=mechanism,

@@ -8,11 +8,12 @@ import itertools
 import shlex
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import NamedTuple
 
 from cachetools import LRUCache, cached
 
-from agentraft_ray._providers.base import VLLM, ProviderConfig
+from agentraft_ray._providers.base import ProviderConfig
+from agentraft_ray._providers.models import FileLimits
+from agentraft_ray._providers.registry import PROVIDERS, VLLM
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.encoded_media import split_encoded
@@ -32,29 +33,17 @@ _MAX_LARGE_IMAGES = 20  # Anthropic accepts more images only if they have at mos
 _PAGE_TOKENS = 3_000  # Providers charge for both the image and the text of a page.
 
 
-class FileLimits(NamedTuple):
-    """The limits on the files of one request. Sizes apply before base64 adds a third."""
-
-    total_bytes: int = 50_000_000
-    pages: int = 1_000
-    images: int = 500
-    pdfs: int = 1_000
-
-
-# Where a provider's models differ, these are the higher limits.
-_LIMITS = {
-    "anthropic": FileLimits(24_000_000, pages=600, images=600),
-    "bedrock": FileLimits(18_750_000, pages=100, images=20, pdfs=5),
-}
 _COMPATIBLE_LIMITS = FileLimits(pages=100, pdfs=0)
-ANY_MODEL = _COMPATIBLE_LIMITS._replace(total_bytes=_LIMITS["bedrock"].total_bytes)
+ANY_MODEL = _COMPATIBLE_LIMITS._replace(total_bytes=PROVIDERS["bedrock"].file_limits.total_bytes)
 """The limits for an agent, whose model is not known to read the scanned pages of a PDF."""
 
 
 def _limits_of(config: ProviderConfig) -> FileLimits:
     if config.is_third_party or config.provider == VLLM:
         return _COMPATIBLE_LIMITS
-    limits = _LIMITS.get(config.provider, FileLimits())
+    if config.provider not in PROVIDERS:  # The user's own function sends the request.
+        return FileLimits()
+    limits = PROVIDERS[config.provider].file_limits
     if config.provider == "bedrock" and not any(it in config.model for it in ("claude", "nova")):
         return limits._replace(pdfs=0)  # They would get only the text, without scans.
     return limits

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._providers.output_limits import ends_in_loop
+from agentraft_ray._providers.registry import PROVIDERS, secrets_of
 from agentraft_ray._providers.responses import (
     ModelResponse,
     ModelUsage,
@@ -32,10 +33,8 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
     "MAY_BE_BILLED",
-    "OFFICIAL_HOSTS",
     "VERDICT",
     "VERDICT_SCHEMA",
-    "VLLM",
     "ChatClient",
     "Completion",
     "ProviderConfig",
@@ -50,10 +49,7 @@ __all__ = [
 
 T = TypeVar("T")
 
-VLLM = "vllm"
-"""The provider of the generators that AgentRaft runs itself. It has no SDK and no credentials."""
-
-OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
+_NO_KEY = "none"  # Self-hosted servers need no key, but the SDKs require one.
 _MAX_QUICK_TOKENS = 8_192  # NAT gateways drop a connection after four silent minutes or more.
 _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
@@ -134,10 +130,17 @@ class ProviderConfig:
 
     @cached_property
     def is_third_party(self) -> bool:
-        """Whether a compatible server, such as Ollama, replaces OpenAI or Anthropic."""
-        host = urlsplit(self.base_url or "").hostname
-        official = OFFICIAL_HOSTS.get(self.provider)
-        return host is not None and official is not None and not f".{host}".endswith(f".{official}")
+        """Whether a compatible server, such as Ollama, replaces the provider's own."""
+        known = PROVIDERS.get(self.provider)
+        if known is None or known.sdk_finds_server or not self.base_url:
+            return False
+        return not known.owns(self.base_url)
+
+    @property
+    def api(self) -> str:
+        """The format of a hosted provider's requests, or "" for any other client."""
+        known = PROVIDERS.get(self.provider)
+        return known.api if known else ""
 
     @cached_property
     def endpoint(self) -> str:
@@ -155,13 +158,9 @@ class ProviderConfig:
     @cached_property
     def limit_names(self) -> tuple[str, ...]:
         """The names of the rate limits that apply to this model's requests."""
-        return tuple(
-            model_names(
-                self.provider,
-                self.model,
-                self.base_url or f"//{OFFICIAL_HOSTS.get(self.provider, '')}",
-            )
-        )
+        known = PROVIDERS.get(self.provider)
+        host = known.host if known else ""
+        return tuple(model_names(self.provider, self.model, self.base_url or f"//{host}"))
 
     @cached_property
     def client_key(self) -> tuple[object, ...]:
@@ -172,7 +171,30 @@ class ProviderConfig:
     @property
     def needs_keepalive(self) -> bool:
         """True if requests need TCP keepalive, which applies to long replies from Anthropic."""
-        return self.provider == "anthropic" and self.max_tokens > _MAX_QUICK_TOKENS
+        return self.api == "anthropic" and self.max_tokens > _MAX_QUICK_TOKENS
+
+    def is_default_server(self, environ: Mapping[str, str]) -> bool:
+        """Return whether requests go to the server that the credentials in `environ` are for.
+
+        That is the provider's own server, unless `environ` redirects the provider.
+        """
+        if self.base_url is None:
+            return True
+        provider = PROVIDERS[self.provider]
+        if (url := provider.url_in(environ)) is not None:
+            return self.base_url.rstrip("/") == url.rstrip("/")
+        return provider.owns(self.base_url)
+
+    def key_for_sdk(self, environ: Mapping[str, str]) -> str | None:
+        """Return the key for the provider's SDK, or None if it may find its own credentials."""
+        if self.api_key:
+            return self.api_key
+        secrets = secrets_of(self.provider, environ)
+        if not self.is_default_server(environ):
+            return _NO_KEY
+        if PROVIDERS[self.provider].url:  # The SDK would find the key of another provider.
+            return secrets[0] if secrets else _NO_KEY
+        return None if secrets or not self.is_third_party else _NO_KEY
 
     def output_token_limit(self, traits: ModelTraits) -> int:
         """Return a request's output token limit, including reasoning tokens if needed."""

@@ -19,7 +19,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.registry import BEDROCK_REGION, is_default_server
+from agentraft_ray._providers.registry import BEDROCK_REGION
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray._values.media_types import EXTENSIONS, PDF, Attachment
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -51,7 +51,7 @@ def _create_client(config: ProviderConfig) -> Any:
     limits = config.limits
     core.register_component("data_loader", _descriptions())
     # boto3 would send the environment's bearer token to any server. A signature reveals no secret.
-    signature = None if is_default_server(config, os.environ) else "v4"
+    signature = None if config.is_default_server(os.environ) else "v4"
     if config.api_key is not None:
         signature = "bearer"
         core.register_component("token_provider", _ApiKey(config.api_key))

@@ -26,3 +26,7 @@ def unmetered() -> Iterator[None]:
     """Hide a verifier's SDK calls from the running step, because the verdict has their cost."""
     with assigned(current_meter, None), assigned(current_recorder, None):
         yield
+
+
+called_provider: ContextVar[str] = ContextVar("agentraft_called_provider", default="")
+"""The provider that our own client is calling. A request shows only whose format it uses."""

@@ -14,7 +14,6 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
@@ -36,7 +35,7 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
         timeout=int((config.limits.call_timeout_s + _SDK_SLACK_S) * 1000),
         retry_options=types.HttpRetryOptions(attempts=1),
     )
-    key = api_key_for(config, os.environ)
+    key = config.key_for_sdk(os.environ)
     return GeminiClient(genai.Client(api_key=key, http_options=http), types)
 
 

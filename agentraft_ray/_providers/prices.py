@@ -14,8 +14,9 @@ from functools import cache
 from types import MappingProxyType
 from typing import Any
 
-from agentraft_ray._providers.base import MAY_BE_BILLED, VLLM, Completion
+from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray._providers.models import model_keys
+from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules

@@ -1,62 +1,113 @@
-"""The list of model providers, and their selection from the environment.
+"""The table of model providers. CONTRIBUTING.md describes how to add one.
 
-Add a new provider to `PROVIDERS`.
+Default models and the traits of models are named only here. An unknown model gets the traits of the
+newest related models.
 """
 
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Mapping
-from typing import NamedTuple
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.base import OFFICIAL_HOSTS, VLLM, ProviderConfig
-from agentraft_ray._providers.models import DEFAULT_MODELS
-from agentraft_ray._util.extras import install_command, missing_modules
-from agentraft_ray._util.throttled_log import warn_once
-from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray._providers.models import FileLimits, Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.responses import Wire
+from agentraft_ray._util.extras import install_command, is_installed
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
     "BEDROCK_REGION",
-    "LOCAL",
-    "MODEL_VARIABLE",
+    "DEFAULT_MODELS",
     "PROVIDERS",
-    "PROVIDER_VARIABLE",
     "STEP_PROVIDERS",
-    "FoundModel",
+    "VLLM",
     "Provider",
-    "api_key_for",
     "base_url_in",
     "check_base_url",
-    "choose",
-    "default_model_problem",
-    "find",
-    "is_default_server",
     "secrets_of",
+    "server_address",
+    "split_model",
+    "traits_of",
 ]
 
+VLLM = "vllm"
+"""The provider of the generators that AgentRaft runs itself. It has no SDK and no credentials."""
 
-class Provider(NamedTuple):
-    """The requirements for using a model provider.
+BEDROCK_REGION = "us-east-1"
+"""The region that is used if none is configured."""
+
+# The suffixes of the credential variables whose values are secret.
+_SECRET = ("_KEY", "_TOKEN", "_TOKEN_BEDROCK")
+
+_SCHEMA = ModelTraits(Mechanism.SCHEMA)
+_STRICT_TOOL = ModelTraits(Mechanism.STRICT_TOOL)
+_TOOL = ModelTraits(Mechanism.TOOL)
+_PROMPT = ModelTraits(Mechanism.PROMPT)
+
+_USUAL_FILE_LIMITS = FileLimits()
+_Traits = tuple[tuple[str, ModelTraits], ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Provider:
+    """A hosted API for models.
 
     Attributes:
-        module: The name of its client module in this package.
-        package: The SDK that it needs.
+        module: The module in this package whose `open_client` creates the client.
+        api: The format of the requests and responses.
+        package: The SDK that the client needs.
         extra: The AgentRaft extra that installs the SDK.
         credentials: Alternative sets of environment variables. One set must be complete.
+        other_secrets: Further variables with a key that the SDK reads.
         ambient: Whether credentials may also come from files or from the machine's role.
+        domain: The domain of the provider's own servers. Only they, and the server in
+            `url_variables`, receive the credentials of the environment.
+        url_variables: The environment variables that select another server.
+        url: The provider's address, if the SDK belongs to another provider. The SDK then receives
+            this address and this provider's key, instead of reading its own variables.
+        sdk_finds_server: Whether the SDK selects the server, also from profiles and regions.
+            Otherwise, a server outside `domain` counts as a compatible server of a third party.
+        default_model: The model of a judge that names none. A small, cheap model is enough,
+            because a verdict is short.
+        traits: Patterns of model names with their request options. The first match wins, and the
+            last pattern must be "", which matches every name.
+        compatible_traits: The same for the servers of third parties, if they differ.
+        file_limits: The limits on the files of a request. Where models differ, the higher limits.
     """
 
     module: str
+    api: Wire
     package: str
     extra: str
     credentials: tuple[tuple[str, ...], ...]
+    other_secrets: tuple[str, ...] = ()
     ambient: bool = False
+    domain: str
+    url_variables: tuple[str, ...]
+    url: str = ""
+    sdk_finds_server: bool = False
+    default_model: str
+    traits: _Traits = (("", _SCHEMA),)
+    compatible_traits: _Traits = ()
+    file_limits: FileLimits = _USUAL_FILE_LIMITS
+
+    @property
+    def host(self) -> str:
+        """The provider's own host, or "" if the SDK selects one."""
+        return "" if self.sdk_finds_server else self.domain
+
+    def owns(self, url: str) -> bool:
+        """Return whether a URL belongs to the provider's own servers."""
+        return f".{urlsplit(url).hostname}".endswith(f".{self.domain}")
+
+    def url_in(self, environ: Mapping[str, str]) -> str | None:
+        """Return the URL to which `environ` redirects the provider, or None."""
+        return next((environ[name] for name in self.url_variables if environ.get(name)), None)
 
     def is_installed(self) -> bool:
         """Return whether the SDK is installed, without importing it."""
-        return not missing_modules(self.extra)
+        return is_installed(self.package)
 
     def has_credentials(self, environ: Mapping[str, str]) -> bool:
         """Return whether the environment contains credentials for this provider."""
@@ -78,16 +129,78 @@ class Provider(NamedTuple):
         return install_command(self.extra)
 
 
-# The suffixes of the credential variables whose values are secret.
-_SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")
+# Newer models reject a temperature with status 400, or ignore it.
+_ANTHROPIC_TRAITS = (
+    (r"claude-(?:2|instant|3|(?:opus|sonnet)-4(?:-0|-1)?(?:-\d{8})?$|4-)", _TOOL),
+    (r"(?:haiku|sonnet|opus)-4-[56](?!\d)", _SCHEMA),
+    (r"opus-4-|mythos-preview", _SCHEMA._replace(temperature=False)),
+    (
+        r"(?:fable|mythos)-5|opus-5-5",
+        _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False),
+    ),
+    ("", _SCHEMA._replace(thinking=Thinking.OFF, temperature=False)),
+)
+_BEDROCK_TRAITS = (
+    (r"claude-(?:v2|instant|3|(?:opus|sonnet)-4(?:-1)?-\d{8})", _TOOL),
+    (r"claude-(?:haiku|sonnet|opus)-4-[56](?!\d)", _SCHEMA),
+    (r"claude-opus-4-", _STRICT_TOOL._replace(temperature=False)),
+    (
+        r"claude-(?:fable|mythos)|claude-opus-5-5",
+        _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False),
+    ),
+    (r"claude", _SCHEMA._replace(thinking=Thinking.OFF, temperature=False)),
+    (r"amazon\.nova", _TOOL),
+    (
+        (
+            r"amazon\.titan|cohere\.command-(?:text|light)|ai21\.j2|mistral-7b-instruct|"
+            r"mixtral-8x7b"
+        ),
+        _PROMPT._replace(system=False),
+    ),
+    (r"mistral-(?:large|small)-24\d\d|pixtral", _TOOL),
+    (r"mistral\.(?:mistral-large-3|ministral|magistral|voxtral|devstral)", _SCHEMA),
+    (r"openai\.gpt-oss", _SCHEMA),
+    (r"openai\.gpt", _SCHEMA._replace(temperature=False)),
+    (
+        r"qwen\.qwen3|deepseek\.v3|google\.gemma-3|nvidia\.nemotron|minimax|moonshot|zai\.",
+        _SCHEMA,
+    ),
+    ("", _PROMPT),  # Llama, Cohere, AI21, DeepSeek R1: Converse cannot make these call a tool
+)
+_OPENAI_TRAITS = (
+    (r"(?:^|/)gpt-(?:3|4)|chatgpt", ModelTraits(Mechanism.SCHEMA, new_limit=True)),
+    (
+        r"(?:^|/)gpt-5(?:-|$)",
+        ModelTraits(Mechanism.SCHEMA, Thinking.LEAST, temperature=False, new_limit=True),
+    ),
+    (
+        r"(?:^|/)gpt-(?:[5-9]|\d\d)",
+        ModelTraits(Mechanism.SCHEMA, Thinking.OFF, temperature=False, new_limit=True),
+    ),
+    (r"(?:^|/)o\d", ModelTraits(Mechanism.SCHEMA, temperature=False, new_limit=True)),
+    ("", ModelTraits(Mechanism.SCHEMA, new_limit=True)),
+)
+_GEMINI_TRAITS = (
+    (r"gemini-[12](?:\.0|\.1|-|$)|gemini-1\.5|gemma", _SCHEMA),
+    (r"gemini-2\.5-pro", _SCHEMA),
+    (r"gemini-2\.5", _SCHEMA._replace(thinking=Thinking.OFF)),
+    ("", _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False)),
+)
+# vLLM, Ollama and gateways. Only OpenAI's reasoning models require max_completion_tokens, which
+# Ollama ignores. Ollama's models are often aliased to the names of older OpenAI models.
+_COMPATIBLE_TRAITS = (
+    *(row for row in _OPENAI_TRAITS if not row[1].temperature),
+    ("", _SCHEMA._replace(thinking=Thinking.OFF, template_options=True)),
+)
 
-# Providers are listed in the order in which the environment is searched.
+# The environment is searched in this order. The default models were current in November 2026.
 PROVIDERS: dict[str, Provider] = {
     "bedrock": Provider(
-        "bedrock",
-        "boto3",
-        "bedrock",
-        (
+        module="bedrock",
+        api="converse",
+        package="boto3",
+        extra="bedrock",
+        credentials=(
             ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
             ("AWS_PROFILE",),
             ("AWS_BEARER_TOKEN_BEDROCK",),
@@ -96,13 +209,55 @@ PROVIDERS: dict[str, Provider] = {
             ("AWS_CONTAINER_CREDENTIALS_FULL_URI",),
         ),
         ambient=True,
+        domain="amazonaws.com",
+        url_variables=("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"),
+        sdk_finds_server=True,
+        default_model="global.anthropic.claude-haiku-4-5-20251001-v1:0",
+        traits=_BEDROCK_TRAITS,
+        file_limits=FileLimits(18_750_000, pages=100, images=20, pdfs=5),
     ),
-    "openai": Provider("openai", "openai", "openai", (("OPENAI_API_KEY",),)),
-    "anthropic": Provider("anthropic", "anthropic", "anthropic", (("ANTHROPIC_API_KEY",),)),
+    "openai": Provider(
+        module="openai",
+        api="openai_chat",
+        package="openai",
+        extra="openai",
+        credentials=(("OPENAI_API_KEY",),),
+        domain="api.openai.com",
+        url_variables=("OPENAI_BASE_URL",),
+        default_model="gpt-6-luna",
+        traits=_OPENAI_TRAITS,
+        compatible_traits=_COMPATIBLE_TRAITS,
+    ),
+    "anthropic": Provider(
+        module="anthropic",
+        api="anthropic",
+        package="anthropic",
+        extra="anthropic",
+        credentials=(("ANTHROPIC_API_KEY",),),
+        other_secrets=("ANTHROPIC_AUTH_TOKEN",),
+        domain="api.anthropic.com",
+        url_variables=("ANTHROPIC_BASE_URL",),
+        default_model="claude-haiku-5-5",
+        traits=_ANTHROPIC_TRAITS,
+        file_limits=FileLimits(24_000_000, pages=600, images=600),
+    ),
     "gemini": Provider(
-        "gemini", "google.genai", "google", (("GOOGLE_API_KEY",), ("GEMINI_API_KEY",))
+        module="gemini",
+        api="gemini",
+        package="google.genai",
+        extra="google",
+        credentials=(("GOOGLE_API_KEY",), ("GEMINI_API_KEY",)),
+        domain="googleapis.com",
+        url_variables=("GOOGLE_GEMINI_BASE_URL",),
+        sdk_finds_server=True,
+        default_model="gemini-3.5-flash-lite",
+        traits=_GEMINI_TRAITS,
     ),
 }
+
+DEFAULT_MODELS: dict[str, str] = {name: it.default_model for name, it in PROVIDERS.items()}
+"""The default model of each provider, by provider name."""
+
 STEP_PROVIDERS = (*PROVIDERS, VLLM)
 """The providers that the model of an `llm` step can name."""
 
@@ -117,45 +272,30 @@ def split_model(model: str) -> tuple[str, str]:
     return (provider, name) if provider in STEP_PROVIDERS and name else ("", model)
 
 
+def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
+    """Return the request options for a model.
+
+    `compatible` means that a third-party server implements the provider's protocol.
+    """
+    if provider == VLLM:
+        return _SCHEMA
+    known = PROVIDERS[provider]
+    rows = known.compatible_traits if compatible and known.compatible_traits else known.traits
+    return next(traits for pattern, traits in rows if not pattern or re.search(pattern, model))
+
+
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of a provider's secret variables in `environ`."""
-    known = PROVIDERS.get(provider)
-    names = [name for names in known.credentials for name in names] if known is not None else []
+    if (known := PROVIDERS.get(provider)) is None:
+        return []
+    names = [name for names in (*known.credentials, known.other_secrets) for name in names]
     return [environ[name] for name in names if name.endswith(_SECRET) and environ.get(name)]
 
 
-PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
-BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
-"""The variable that enables Bedrock on a machine with implicit credentials, such as a role."""
-MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
-BEDROCK_REGION = "us-east-1"
-"""The region that is used if none is configured."""
-LOCAL = "local"
-"""The provider name for a self-hosted model on vLLM. It is never selected automatically."""
-
-# The names of OpenAI's fine-tuned models and of AWS resources also start with a word and a colon.
-_LIKE_PROVIDER = re.compile(r"(?!ft:|arn:)[A-Za-z_-]+:(?!//)")
-_RULES_ONLY = ("none", "rules")
-_OFF = ("", "0", "false", "no", "off")
-_warned: set[str] = set()
-
-# The variables that redirect each provider's SDK.
-_URL_VARIABLES = {
-    "bedrock": ("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"),
-    "openai": ("OPENAI_BASE_URL",),
-    "anthropic": ("ANTHROPIC_BASE_URL",),
-    "gemini": ("GOOGLE_GEMINI_BASE_URL",),
-}
-_DOMAINS = {**OFFICIAL_HOSTS, "bedrock": "amazonaws.com", "gemini": "googleapis.com"}
-
-
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
-    """Return the OpenAI or Anthropic base URL that `environ` sets, or None.
-
-    The endpoints of Bedrock and Gemini are left to their SDKs, which also consult profiles and
-    other settings.
-    """
-    return _url_in(provider, environ) if provider in OFFICIAL_HOSTS else None
+    """Return the base URL that `environ` sets, or None, also if the SDK selects the server."""
+    known = PROVIDERS.get(provider)
+    return None if known is None or known.sdk_finds_server else known.url_in(environ)
 
 
 def check_base_url(url: object) -> None:
@@ -172,225 +312,3 @@ def server_address(url: str) -> str:
     """Return the part of a URL that identifies a server, without the parts that can hold a key."""
     parts = urlsplit(url)
     return parts.netloc.rpartition("@")[2] + parts.path.rstrip("/")
-
-
-def is_default_server(config: ProviderConfig, environ: Mapping[str, str]) -> bool:
-    """Return whether requests go to the server that the credentials in `environ` are for.
-
-    That is the provider's own server, unless `environ` redirects the provider's SDK.
-    """
-    if config.base_url is None:
-        return True
-    if (url := _url_in(config.provider, environ)) is not None:
-        return config.base_url.rstrip("/") == url.rstrip("/")
-    return _is_official(config.provider, config.base_url)
-
-
-def _is_official(provider: str, url: str) -> bool:
-    return f".{urlsplit(url).hostname}".endswith(f".{_DOMAINS[provider]}")
-
-
-def default_model_problem(provider: str, environ: Mapping[str, str]) -> str:
-    """Return an error message if `environ` redirects a provider to another server, or else ""."""
-    url = _url_in(provider, environ) if provider in PROVIDERS else None
-    if url is None or _is_official(provider, url):
-        return ""
-    return (
-        f"needs the name of a model, because {' or '.join(_URL_VARIABLES[provider])} selects "
-        f"another server: set {MODEL_VARIABLE} or pass model="
-    )
-
-
-def api_key_for(config: ProviderConfig, environ: Mapping[str, str]) -> str | None:
-    """Return the key for a provider's SDK, or None if the SDK may find its own credentials."""
-    if config.api_key:
-        return config.api_key
-    has_secret = secrets_of(config.provider, environ) or (
-        config.provider == "anthropic" and environ.get("ANTHROPIC_AUTH_TOKEN")
-    )
-    if is_default_server(config, environ) and (has_secret or not config.is_third_party):
-        return None
-    return "none"  # Self-hosted servers need no key, but the SDKs require one.
-
-
-def _url_in(provider: str, environ: Mapping[str, str]) -> str | None:
-    return next((environ[name] for name in _URL_VARIABLES[provider] if environ.get(name)), None)
-
-
-class FoundModel(NamedTuple):
-    """A provider, with the model and region if the environment names them."""
-
-    provider: str
-    model: str | None = None
-    region: str | None = None
-
-
-def find(environ: Mapping[str, str]) -> FoundModel | None:
-    """Return the installed provider that `environ` names or has credentials for, or None.
-
-    See `verifier.detect` for the rules.
-
-    Raises:
-        VerifierUnavailable: The environment names a provider that cannot be used.
-    """
-    forced = _forced_name(environ)
-    if forced in _RULES_ONLY:
-        return None
-    if forced == LOCAL:
-        return _found(LOCAL, environ)
-    if forced:
-        _check_forced(forced, environ)
-        return _found(forced, environ)
-    name = _first_with_credentials(environ)
-    if name is None:
-        return None
-    if not PROVIDERS[name].is_installed():
-        _warn_not_installed(name)
-        return None
-    found = _found(name, environ)
-    if not found.model and (problem := default_model_problem(name, environ)):
-        warn_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
-        return None
-    _warn_about_destination(found, environ)
-    return found
-
-
-def choose(environ: Mapping[str, str]) -> FoundModel:
-    """Return the provider that `environ` selects, whether or not its SDK is installed.
-
-    Raises:
-        VerifierUnavailable: The environment selects no provider.
-    """
-    forced = _forced_name(environ)
-    if forced in PROVIDERS:
-        name = forced
-    elif forced:
-        name = None
-    else:
-        name = _first_with_credentials(environ)
-    if name is None:
-        known = ", ".join(PROVIDERS)
-        raise VerifierUnavailable(
-            f"No model provider is configured. Pass provider= ({known}) or complete_fn=, or set "
-            f"{PROVIDER_VARIABLE}."
-        )
-    return _found(name, environ)
-
-
-def judge_model(provider: str | None, model: str | None) -> tuple[str | None, str | None]:
-    """Return the provider and the own name of a judge. Either is None if nothing names it.
-
-    Raises:
-        InvalidConfig: The outputs could reach a provider that the model's name does not mean.
-    """
-    named, name = split_model(model or "")
-    if VLLM in (named, provider):
-        raise InvalidConfig(
-            f"The judge's provider must be one of {', '.join(PROVIDERS)}, got {VLLM!r}. For a "
-            f"model that AgentRaft runs, use VLLMVerifier({name!r}), which shares the server of "
-            "llm()."
-        )
-    if named and provider not in (None, named):
-        raise InvalidConfig(
-            f"The judge's model must belong to its provider {provider!r}, got {model!r}. Name only "
-            "one provider."
-        )
-    if not (named or provider) and _LIKE_PROVIDER.match(name):
-        raise InvalidConfig(
-            f"The judge's model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got "
-            f"{model!r}. For a compatible server, write 'openai:{model}'."
-        )
-    return named or provider, name or None
-
-
-def _forced_name(environ: Mapping[str, str]) -> str:
-    forced = environ.get(PROVIDER_VARIABLE, "").strip().casefold()
-    return forced or judge_model(None, environ.get(MODEL_VARIABLE, "").strip())[0] or ""
-
-
-def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
-    """Return the first provider with credentials, preferring one whose SDK is installed."""
-    is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
-    named = [
-        name
-        for name, provider in PROVIDERS.items()
-        if provider.has_credentials(environ) or (name == "bedrock" and is_on)
-    ]
-    return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
-
-
-def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
-    region = (
-        (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None)
-        if name == "bedrock"
-        else None
-    )
-    _, model = judge_model(name, environ.get(MODEL_VARIABLE, "").strip())
-    return FoundModel(name, model, region)
-
-
-def _check_forced(name: str, environ: Mapping[str, str]) -> None:
-    """Raise VerifierUnavailable if the provider named in the environment cannot be used."""
-    setting = f"{PROVIDER_VARIABLE}={name}"
-    provider = PROVIDERS.get(name)
-    if provider is None:
-        problem = (
-            f"is unknown: use one of {', '.join(PROVIDERS)}, local for your own model, or "
-            "none for rules only"
-        )
-    else:
-        problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
-        if not problem and not _found(name, environ).model:
-            problem = default_model_problem(name, environ)
-    if not problem:
-        return
-    raise VerifierUnavailable(f"{setting} {problem}", provider=name)
-
-
-def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> None:
-    """Warn once per destination that outputs go to an automatically selected provider."""
-    model = found.model or DEFAULT_MODELS[found.provider]
-    destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
-    warn_once(
-        f"No verifier was specified, and credentials for {found.provider} are in the environment. "
-        f"Task inputs, step outputs and tool calls will be sent to {destination} for verification. "
-        f"To keep them local, set {PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To accept "
-        f"this and hide the warning, set {PROVIDER_VARIABLE}={found.provider}."
-    )
-
-
-def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
-    host = urlsplit(_url_in(found.provider, environ) or "").netloc.rpartition("@")[
-        2
-    ] or OFFICIAL_HOSTS.get(found.provider)
-    region = "region chosen by the provider"
-    if found.provider == "bedrock":
-        region = f"region {found.region or _configured_aws_region()}"
-        if model.startswith("global."):
-            region += ", from which this model's requests may be routed to any AWS region"
-    return f"host {host}, {region}" if host else region
-
-
-def _configured_aws_region() -> str:
-    """Return the AWS profile's region, or us-east-1 if it has none."""
-    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
-    from botocore.session import get_session  # noqa: PLC0415
-
-    try:
-        return str(get_session().get_config_variable("region") or BEDROCK_REGION)
-    except BotoCoreError:  # the first request reports a missing profile
-        return "unknown"
-
-
-def _warn_not_installed(name: str) -> None:
-    if name in _warned:
-        return
-    _warned.add(name)
-    provider = PROVIDERS[name]
-    warnings.warn(
-        f"Credentials for {name} are set but the package {provider.package} is missing, so "
-        f"outputs are verified by rules only. Run {provider.install_hint()}, or set "
-        f"{PROVIDER_VARIABLE}=none to hide this warning.",
-        RuntimeWarning,
-        stacklevel=5,
-    )

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 from urllib.request import getproxies
 
 from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
-from agentraft_ray._providers.registry import api_key_for
+from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._util.open_files import raise_open_file_limit
 from agentraft_ray.taxonomy import VerifierFault
@@ -23,11 +23,13 @@ class SdkClient:
     wire: Wire
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
+        provider = PROVIDERS[config.provider]
+        url = config.base_url or provider.url_in(os.environ) or provider.url
         # The SDKs would append their path to the query.
-        base_url, _, query = (config.base_url or "").partition("?")
+        base_url, _, query = url.partition("?")
         parameters = dict(parse_qsl(query))
         self._sdk = client_class(
-            api_key=api_key_for(config, os.environ),
+            api_key=config.key_for_sdk(os.environ),
             base_url=base_url or None,
             default_query=parameters,
             max_retries=0,

@@ -13,6 +13,7 @@ __all__ = [
     "describe_missing",
     "importing_extra",
     "install_command",
+    "is_installed",
     "missing_modules",
     "require_extra",
 ]
@@ -60,7 +61,7 @@ def install_command(*extras: str) -> str:
 
 def missing_modules(extra: str) -> list[str]:
     """Return the modules of an extra that are not installed, without importing them."""
-    return [module for module in EXTRAS[extra] if not _is_installed(module)]
+    return [module for module in EXTRAS[extra] if not is_installed(module)]
 
 
 def describe_missing(feature: str, *extras: str) -> str:
@@ -116,7 +117,8 @@ def _message(feature: str, modules: str, *extras: str) -> str:
     )
 
 
-def _is_installed(module: str) -> bool:
+def is_installed(module: str) -> bool:
+    """Return whether a module is installed, without importing it."""
     try:
         return importlib.util.find_spec(module) is not None
     except ModuleNotFoundError:  # the parent package is missing

@@ -57,13 +57,9 @@ EVALUATION_LABEL: Final = "gen_ai.evaluation.score.label"
 EVALUATION_SCORE: Final = "gen_ai.evaluation.score.value"
 ERROR_TYPE: Final = "error.type"  # From the general semantic conventions.
 
-_MODEL = re.compile(r"(?:.*:)?llm-([a-z-]+):(.+)")
-_PROVIDERS = {
-    "anthropic": "anthropic",
-    "bedrock": "aws.bedrock",
-    "gemini": "gcp.gemini",
-    "openai": "openai",
-}
+_MODEL = re.compile(r"(?:.*:)?llm-([\w-]+):(.+)")
+# Any other provider has the same name in the conventions.
+_PROVIDERS = {"bedrock": "aws.bedrock", "gemini": "gcp.gemini"}
 
 # AgentRaft's own attributes.
 

@@ -44,7 +44,8 @@ from agentraft_ray import (
 )
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._providers.base import ProviderConfig
-from agentraft_ray._providers.models import Thinking, traits_of
+from agentraft_ray._providers.models import Thinking
+from agentraft_ray._providers.registry import traits_of
 from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._worker.compiled_pipeline import RunSettings

@@ -75,7 +75,8 @@ def test_page_lists_every_kind_of_fault() -> None:
 
 @pytest.mark.slow
 def test_model_names_appear_only_in_model_table() -> None:
-    table = ROOT / "agentraft_ray" / "_providers" / "models.py"
+    table = ROOT / "agentraft_ray" / "_providers" / "registry.py"
+    billing = table.with_name("models.py")
     example = ROOT / "examples" / "receipts" / "receipt_step.py"  # A tutorial has the same text.
     peer = ROOT / "benchmarks" / "performance" / "rows" / "peers.py"  # Its release is pinned.
     recorded = ROOT / "benchmarks" / "datasets"  # These models wrote the pinned data.
@@ -87,7 +88,7 @@ def test_model_names_appear_only_in_model_table() -> None:
     found = {
         f"{file.relative_to(ROOT)}: {line.strip()}"
         for file in code
-        if file not in (table, example, peer) and file.parent != recorded
+        if file not in (table, billing, example, peer) and file.parent != recorded
         for line in _lines_with_model_names(file)
         if not line.lstrip().startswith(">>> ")  # Like the guides, examples name real models.
     }

@@ -79,8 +79,8 @@ def test_extras_used_in_code_are_declared_in_pyproject() -> None:
         for source in sources
         for extra in re.findall(r'importing_extra\(.*, "([\w-]+)"\)', source)
     }
-    assert {*EXTRAS, *imported} <= PROJECT["optional-dependencies"].keys()
-    assert all(EXTRAS[provider.extra] == (provider.package,) for provider in PROVIDERS.values())
+    of_providers = {provider.extra for provider in PROVIDERS.values()}
+    assert {*EXTRAS, *imported, *of_providers} <= PROJECT["optional-dependencies"].keys()
 
 
 def test_sdk_programs_run(python: Python) -> None:

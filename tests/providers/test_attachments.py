@@ -7,6 +7,7 @@ import io
 import json
 import struct
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from email.message import EmailMessage
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,8 @@ from PIL import Image
 from pydantic import TypeAdapter
 
 from agentraft_ray import File, Pipeline, Step, Task, Vote, llm, wrap
+from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.attachments import FileLimits, load
-from agentraft_ray._providers.base import OFFICIAL_HOSTS
 from agentraft_ray._providers.estimates import tokens_in
 from agentraft_ray._providers.pages import FITS, page_images
 from agentraft_ray.errors import InvalidFile
@@ -81,8 +82,9 @@ async def test_native_requests_match_the_sdk_types(
     from anthropic.types import DocumentBlockParam, ImageBlockParam
     from openai.types.chat import ChatCompletionContentPartParam
 
-    for provider in OFFICIAL_HOSTS:
-        monkeypatch.setitem(OFFICIAL_HOSTS, provider, "127.0.0.1")
+    for name in ("openai", "anthropic"):
+        monkeypatch.setitem(PROVIDERS, name, replace(PROVIDERS[name], domain="127.0.0.1"))
+        monkeypatch.setenv(f"{name.upper()}_API_KEY", "key")
     files = {"pdf": form("12"), "image": picture("red")}
     async with ModelServer(lambda _: Reply(text="twelve")) as server:
         (await ask(server, model, **files)).raise_for_error()

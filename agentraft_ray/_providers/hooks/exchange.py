@@ -41,7 +41,7 @@ class ModelRequest:
     """A paid HTTP request to a model API. Each retry of an SDK is a request of its own.
 
     Attributes:
-        provider: "openai", "anthropic", "bedrock" or "gemini".
+        provider: The name of a provider, such as "openai".
         operation: The end of the request's path, or the name of the Bedrock operation.
         wire: The response's format, or None if it is not a conversation, as for embeddings.
         model: The requested model.

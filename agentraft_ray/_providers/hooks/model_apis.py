@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from urllib.parse import quote, unquote, urlsplit
 
+from agentraft_ray._providers.callers import called_provider
 from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.responses.values import Json
@@ -83,7 +84,7 @@ def model_request(
         elif body.keys().isdisjoint(fields) or not (is_known or wire == "openai_chat"):
             return None
         vendor = "anthropic" if ending.startswith("/v1/") else "openai"
-        provider = "bedrock" if is_aws else vendor
+        provider = "bedrock" if is_aws else called_provider.get() or vendor
         operation = ending
         base_url += path.removesuffix(ending)
     elif ending in _BEDROCK:

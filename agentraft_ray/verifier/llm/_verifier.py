@@ -40,7 +40,8 @@ from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.options import RequestOptions, thinking_budget
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
-from agentraft_ray._providers.registry import default_model_problem, judge_model, server_address
+from agentraft_ray._providers.registry import server_address
+from agentraft_ray._providers.selection import default_model_problem, judge_model
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S, requested_tier
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.identity import digest

@@ -5,7 +5,7 @@ import warnings
 import pytest
 
 from agentraft_ray import Pipeline, Step, wrap
-from agentraft_ray._providers import registry
+from agentraft_ray._providers import selection
 from agentraft_ray._util import throttled_log
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.errors import VerifierUnavailable
@@ -22,7 +22,7 @@ def installed(monkeypatch):
     monkeypatch.setattr(
         "importlib.util.find_spec", lambda name: object() if name in found else None
     )
-    monkeypatch.setattr(registry, "_warned", set())
+    monkeypatch.setattr(selection, "_warned", set())
     throttled_log._log_once.cache_clear()
     return found
 

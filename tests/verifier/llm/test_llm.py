@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray._providers import StopReason
-from agentraft_ray._providers.models import traits_of
+from agentraft_ray._providers.registry import traits_of
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.content import windows
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable

@@ -1,0 +1,232 @@
+"""The selection of a judge's provider from the environment."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Mapping
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from agentraft_ray._providers.registry import (
+    BEDROCK_REGION,
+    PROVIDERS,
+    VLLM,
+    base_url_in,
+    split_model,
+)
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+
+__all__ = [
+    "LOCAL",
+    "MODEL_VARIABLE",
+    "PROVIDER_VARIABLE",
+    "FoundModel",
+    "choose",
+    "default_model_problem",
+    "find",
+    "judge_model",
+]
+
+PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
+BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
+"""The variable that enables Bedrock on a machine with implicit credentials, such as a role."""
+MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
+LOCAL = "local"
+"""The provider name for a self-hosted model on vLLM. It is never selected automatically."""
+
+# The names of OpenAI's fine-tuned models and of AWS resources also start with a word and a colon.
+_LIKE_PROVIDER = re.compile(r"(?!ft:|arn:)[A-Za-z_-]+:(?!//)")
+_RULES_ONLY = ("none", "rules")
+_OFF = ("", "0", "false", "no", "off")
+_warned: set[str] = set()
+
+
+class FoundModel(NamedTuple):
+    """A provider, with the model and region if the environment names them."""
+
+    provider: str
+    model: str | None = None
+    region: str | None = None
+
+
+def find(environ: Mapping[str, str]) -> FoundModel | None:
+    """Return the installed provider that `environ` names or has credentials for, or None.
+
+    See `verifier.detect` for the rules.
+
+    Raises:
+        VerifierUnavailable: The environment names a provider that cannot be used.
+    """
+    forced = _forced_name(environ)
+    if forced in _RULES_ONLY:
+        return None
+    if forced == LOCAL:
+        return _found(LOCAL, environ)
+    if forced:
+        _check_forced(forced, environ)
+        return _found(forced, environ)
+    name = _first_with_credentials(environ)
+    if name is None:
+        return None
+    if not PROVIDERS[name].is_installed():
+        _warn_not_installed(name)
+        return None
+    found = _found(name, environ)
+    if not found.model and (problem := default_model_problem(name, environ)):
+        warn_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
+        return None
+    _warn_about_destination(found, environ)
+    return found
+
+
+def choose(environ: Mapping[str, str]) -> FoundModel:
+    """Return the provider that `environ` selects, whether or not its SDK is installed.
+
+    Raises:
+        VerifierUnavailable: The environment selects no provider.
+    """
+    forced = _forced_name(environ)
+    if forced in PROVIDERS:
+        name = forced
+    elif forced:
+        name = None
+    else:
+        name = _first_with_credentials(environ)
+    if name is None:
+        known = ", ".join(PROVIDERS)
+        raise VerifierUnavailable(
+            f"No model provider is configured. Pass provider= ({known}) or complete_fn=, or set "
+            f"{PROVIDER_VARIABLE}."
+        )
+    return _found(name, environ)
+
+
+def judge_model(provider: str | None, model: str | None) -> tuple[str | None, str | None]:
+    """Return the provider and the own name of a judge. Either is None if nothing names it.
+
+    Raises:
+        InvalidConfig: The outputs could reach a provider that the model's name does not mean.
+    """
+    named, name = split_model(model or "")
+    if VLLM in (named, provider):
+        raise InvalidConfig(
+            f"The judge's provider must be one of {', '.join(PROVIDERS)}, got {VLLM!r}. For a "
+            f"model that AgentRaft runs, use VLLMVerifier({name!r}), which shares the server of "
+            "llm()."
+        )
+    if named and provider not in (None, named):
+        raise InvalidConfig(
+            f"The judge's model must belong to its provider {provider!r}, got {model!r}. Name only "
+            "one provider."
+        )
+    if not (named or provider) and _LIKE_PROVIDER.match(name):
+        raise InvalidConfig(
+            f"The judge's model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got "
+            f"{model!r}. For a compatible server, write 'openai:{model}'."
+        )
+    return named or provider, name or None
+
+
+def default_model_problem(provider: str, environ: Mapping[str, str]) -> str:
+    """Return an error message if `environ` redirects a provider to another server, or else ""."""
+    known = PROVIDERS.get(provider)
+    if known is None or (url := known.url_in(environ)) is None or known.owns(url):
+        return ""
+    return (
+        f"needs the name of a model, because {' or '.join(known.url_variables)} selects "
+        f"another server: set {MODEL_VARIABLE} or pass model="
+    )
+
+
+def _forced_name(environ: Mapping[str, str]) -> str:
+    forced = environ.get(PROVIDER_VARIABLE, "").strip().casefold()
+    return forced or judge_model(None, environ.get(MODEL_VARIABLE, "").strip())[0] or ""
+
+
+def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
+    """Return the first provider with credentials, preferring one whose SDK is installed."""
+    is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
+    named = [
+        name
+        for name, provider in PROVIDERS.items()
+        if provider.has_credentials(environ) or (name == "bedrock" and is_on)
+    ]
+    return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
+
+
+def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
+    region = (
+        (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None)
+        if name == "bedrock"
+        else None
+    )
+    _, model = judge_model(name, environ.get(MODEL_VARIABLE, "").strip())
+    return FoundModel(name, model, region)
+
+
+def _check_forced(name: str, environ: Mapping[str, str]) -> None:
+    """Raise VerifierUnavailable if the provider named in the environment cannot be used."""
+    setting = f"{PROVIDER_VARIABLE}={name}"
+    provider = PROVIDERS.get(name)
+    if provider is None:
+        problem = (
+            f"is unknown: use one of {', '.join(PROVIDERS)}, local for your own model, or "
+            "none for rules only"
+        )
+    else:
+        problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
+        if not problem and not _found(name, environ).model:
+            problem = default_model_problem(name, environ)
+    if not problem:
+        return
+    raise VerifierUnavailable(f"{setting} {problem}", provider=name)
+
+
+def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> None:
+    """Warn once per destination that outputs go to an automatically selected provider."""
+    model = found.model or PROVIDERS[found.provider].default_model
+    destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
+    warn_once(
+        f"No verifier was specified, and credentials for {found.provider} are in the environment. "
+        f"Task inputs, step outputs and tool calls will be sent to {destination} for verification. "
+        f"To keep them local, set {PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To accept "
+        f"this and hide the warning, set {PROVIDER_VARIABLE}={found.provider}."
+    )
+
+
+def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
+    provider = PROVIDERS[found.provider]
+    host = urlsplit(provider.url_in(environ) or "").netloc.rpartition("@")[2] or provider.host
+    region = "region chosen by the provider"
+    if found.provider == "bedrock":
+        region = f"region {found.region or _configured_aws_region()}"
+        if model.startswith("global."):
+            region += ", from which this model's requests may be routed to any AWS region"
+    return f"host {host}, {region}" if host else region
+
+
+def _configured_aws_region() -> str:
+    """Return the AWS profile's region, or us-east-1 if it has none."""
+    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
+    from botocore.session import get_session  # noqa: PLC0415
+
+    try:
+        return str(get_session().get_config_variable("region") or BEDROCK_REGION)
+    except BotoCoreError:  # the first request reports a missing profile
+        return "unknown"
+
+
+def _warn_not_installed(name: str) -> None:
+    if name in _warned:
+        return
+    _warned.add(name)
+    provider = PROVIDERS[name]
+    warnings.warn(
+        f"Credentials for {name} are set but the package {provider.package} is missing, so "
+        f"outputs are verified by rules only. Run {provider.install_hint()}, or set "
+        f"{PROVIDER_VARIABLE}=none to hide this warning.",
+        RuntimeWarning,
+        stacklevel=5,
+    )
