@@ -23,7 +23,7 @@ import msgspec
 from agentraft_ray._engine.definitions import Definition, step_modules
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
-from agentraft_ray._util.source_digests import source_digests
+from agentraft_ray._util.source_digests import is_application, source_digests
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray._worker.versions import step_versions
@@ -33,6 +33,7 @@ from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
+from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]
@@ -290,6 +291,7 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
     verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
+        _check_is_own(verifier, definition.verifier, pipeline)
     elif verifier is None:
         from agentraft_ray.coordinator._wrap import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
@@ -316,6 +318,26 @@ def _check_kind(found: object, kind: type, name: object) -> None:
     if not isinstance(found, kind):
         raise InvalidConfig(
             f"{name!r:.200} must refer to a {kind.__name__}, got {type(found).__name__}."
+        )
+
+
+def _check_is_own(check: object, path: str, pipeline: Pipeline) -> None:
+    """Reject the path of a library's function as a verifier.
+
+    A check receives a task's inputs as its arguments. A writer of the store chooses both the path
+    and the inputs, and could therefore make this process run any command.
+    """
+    if isinstance(check, Verifier) or not (callable(check) or isinstance(check, list | tuple)):
+        return
+    module, _, attribute = path.partition(":")
+    if "<locals>" not in getattr(check, "__qualname__", "<locals>"):
+        module = getattr(check, "__module__", None) or ""  # The application may have imported it.
+    elif "." in attribute:
+        module = ""  # The path may lead through the application to a library.
+    if not is_application(module, {name.partition(".")[0] for name in step_modules(pipeline)}):
+        raise InvalidConfig(
+            f"A verifier with an import path must be a Verifier or a check that your application "
+            f"defines, got {path!r:.200}. Call that function from a check of your own."
         )
 
 

@@ -335,6 +335,7 @@ class _Job:
         name: str,
         *,
         prompt: PromptJob | None,
+        engine: str | None,
         output: str | None,
         overwrite: bool,
         columns: tuple[str, ...],
@@ -352,6 +353,7 @@ class _Job:
         self._verifier = verifier
         self._settings = settings
         self._prompt = prompt
+        self._engine = engine
         self._name = name
         self._output = output
         self._printer = printer
@@ -512,6 +514,9 @@ class _Job:
             )
             if self._prompt:
                 self._printer.note("Using the stored prompt. After an edit, pass --prompt again.")
+                self._prompt = self._prompt.with_engine(self._engine)
+        if self._engine is not None and not self._prompt:
+            raise click.UsageError("--engine applies only to a prompt. Pass --prompt and --model.")
         if pipeline or self._prompt:
             work = resolve_pipeline(
                 pipeline, self._verifier, self._settings, last.settings if last else None

@@ -12,6 +12,7 @@ from agentraft_ray._cli.batch_definition import last_definition, last_prompt
 from agentraft_ray._cli.coordinators import cluster_of
 from agentraft_ray._cli.options import cluster_option, json_option, store_options, with_client
 from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
+from agentraft_ray._cli.prompt_options import engine_option
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.checkpoint._batches.table import BatchTable
@@ -64,6 +65,7 @@ __all__ = ["audit_command", "importable_coordinator"]
 @click.option("--compare", metavar="MODULE:NAME", help="A function of an output and its answer.")
 @click.option("--pipeline", metavar="MODULE:NAME", help="The pipeline (default: the batch's).")
 @click.option("--verifier", metavar="MODULE:NAME", help="The verifier (default: the batch's).")
+@engine_option
 @cluster_option
 @json_option
 @store_options
@@ -127,6 +129,7 @@ async def _audit(
     answers: tuple[str, str] | None,
     pipeline: str | None,
     verifier: str | None,
+    engine: str | None,
     compare: str | None,
     shadow: str | None,
     thresholds: tuple[float, ...],
@@ -136,8 +139,10 @@ async def _audit(
     from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
     from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
 
-    if all_voters or answers or pipeline:
-        coordinator: Coordinator | None = await _coordinator(client, name, pipeline, verifier)
+    if all_voters or answers or pipeline or engine:
+        coordinator: Coordinator | None = await _coordinator(
+            client, name, pipeline, verifier, engine, calls_models=all_voters
+        )
     else:
         coordinator = await importable_coordinator(client, name)
     known = await _read_answers(client, name, *answers) if answers else {}
@@ -167,14 +172,23 @@ async def importable_coordinator(client: Client, name: str) -> Coordinator | Non
 
 
 async def _coordinator(
-    client: Client, name: str, pipeline: str | None = None, verifier: str | None = None
+    client: Client,
+    name: str,
+    pipeline: str | None = None,
+    verifier: str | None = None,
+    engine: str | None = None,
+    *,
+    calls_models: bool = False,
 ) -> Coordinator:
     from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
     from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
 
     add_project_to_path()
     last = await last_definition(client, name)
-    prompt = await last_prompt(client, name)
+    prompt = None if pipeline else await last_prompt(client, name)
+    # Of the withheld settings, only `server_args` belongs to the step's version.
+    if prompt and (engine or calls_models or "server_args" in prompt.withheld):
+        prompt = prompt.with_engine(engine)
     if last is None or not (found := pipeline or (prompt or last).pipeline):
         raise InvalidConfig(
             f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "

@@ -110,6 +110,8 @@ class DecidedRuns:
         definition = await last_definition(client, name)
         compiled = await self._load(definition, prompt)
         if compiled and (compiled.version, compiled.code) != (head.version, head.code):
+            if prompt:
+                prompt.with_engine(None)  # This names the settings that the store lacks.
             raise InvalidConfig("The pipeline has changed since its batch last ran.")
         return compiled
 
@@ -127,5 +129,6 @@ class DecidedRuns:
         )
         if path and self._code.setdefault(path, compiled.code) != compiled.code:
             raise InvalidConfig("Its code has changed since this process imported it.")
-        has_set_up = prompt and prompt.has_same_servers and not may_call_model(compiled.verifier)
+        has_servers = prompt and prompt.has_same_servers and not prompt.withheld
+        has_set_up = has_servers and not may_call_model(compiled.verifier)
         return replace(compiled, only_commits=not has_set_up)

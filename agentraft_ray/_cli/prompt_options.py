@@ -12,20 +12,26 @@ import click
 import msgspec
 
 from agentraft_ray._cli.options import Command
-from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.registry import VLLM, split_model
+from agentraft_ray._serving.settings import PROGRAM_OPTIONS
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_STORED_OPTIONS = ("base_url", "engine", "max_tokens", "model")
 
 
 class PromptJob(NamedTuple):
-    """The arguments of one `llm` step, as JSON data."""
+    """The arguments of one `llm` step, as JSON data.
+
+    `folders` are the addresses of models that were folders when the job was created.
+    """
 
     template: str
     schema: dict[str, Any] | None
     models: list[str]
     options: dict[str, Any]
+    folders: list[str]
 
     @property
     def output(self) -> Any:
@@ -50,9 +56,49 @@ class PromptJob(NamedTuple):
         stored = self.options["base_url"] or {}
         return isinstance(stored, str) or _urls_in_environment(self.models).keys() <= stored.keys()
 
+    @property
+    def withheld(self) -> list[str]:
+        """The names of the server settings whose values `stored` has removed."""
+        groups = _groups_of(_engine_options(self.options.get("engine", "{}")))
+        return [name for name in PROGRAM_OPTIONS if any(it.get(name, "") is None for it in groups)]
+
+    def stored(self) -> PromptJob:
+        """Return the job without the values that could run a program in the process that reads it.
+
+        Anyone who can write to the store can forge a job, so readers call this too.
+        """
+        options = {name: value for name, value in self.options.items() if name in _STORED_OPTIONS}
+        if "engine" in options:
+            engine = _engine_options(options["engine"])
+            for settings in _groups_of(engine):
+                settings.update(dict.fromkeys(settings.keys() & PROGRAM_OPTIONS))
+            options["engine"] = json.dumps(engine)
+        return self._replace(options=options)
+
+    def with_engine(self, engine: str | None) -> PromptJob:
+        """Return a stored job with the value of --engine, which it needs if it is incomplete."""
+        if engine is not None:
+            return self._replace(options=self.options | {"engine": engine})
+        if self.withheld:
+            raise InvalidConfig(
+                f"The stored prompt lacks the server's {' and '.join(self.withheld)}, because such "
+                "settings can run a program. Pass --engine again, with all of its settings."
+            )
+        return self
+
+
+engine_option = click.option(
+    "--engine",
+    metavar="JSON",
+    help='The server settings of vllm: models, such as {"gpus": 0.5}.',
+)
+
 
 def prompt_options(command: Command) -> Command:
-    """Add the options of a prompt, and pass a `PromptJob` or None to the command as `prompt`."""
+    """Add the options of a prompt, and pass a `PromptJob` or None to the command as `prompt`.
+
+    The command also receives `engine`, which can complete a stored prompt.
+    """
 
     @click.option(
         "--prompt",
@@ -69,18 +115,17 @@ def prompt_options(command: Command) -> Command:
     )
     @click.option("--base-url", help="The URL of a compatible server for --model.")
     @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
-    @click.option(
-        "--engine",
-        metavar="JSON",
-        help='The server settings of vllm: models, such as {"gpus": 0.5}.',
-    )
+    @engine_option
     @functools.wraps(command)
     def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
         given = {name: kwargs.pop(name) for name in ("models", "base_url", "max_tokens", "engine")}
         options = {name: value for name, value in given.items() if value not in (None, ())}
-        if (prompt or schema or options) and not (prompt and "models" in options):
+        if (prompt or schema or options.keys() - {"engine"}) and not (
+            prompt and "models" in options
+        ):
             raise click.UsageError("A prompt needs both --prompt and --model.")
-        return command(*args, prompt=prompt and _job(prompt, schema, options), **kwargs)
+        job = prompt and _job(prompt, schema, options)
+        return command(*args, prompt=job, engine=given["engine"], **kwargs)
 
     return with_prompt
 
@@ -90,6 +135,11 @@ def _engine_options(text: str) -> dict[str, Any]:
         return msgspec.json.decode(text, type=dict[str, Any])
     except msgspec.DecodeError as error:
         raise InvalidConfig(f"--engine must be a JSON object of settings: {error}") from None
+
+
+def _groups_of(engine: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the dicts that may hold settings: the whole value, and its entries by model."""
+    return [engine, *(value for value in engine.values() if isinstance(value, dict))]
 
 
 def _urls_in_environment(models: list[str]) -> dict[str, str]:
@@ -114,4 +164,6 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
     defaults: dict[str, Any] = {"base_url": urls}
     if len(models) == 1:
         defaults = {"model": models[0], "base_url": urls.get(models[0])}
-    return PromptJob(template, output, models, defaults | options)
+    addresses = [name for provider, name in map(split_model, models) if provider == VLLM]
+    folders = [address for address in addresses if Path(address).is_dir()]
+    return PromptJob(template, output, models, defaults | options, folders)

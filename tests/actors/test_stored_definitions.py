@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from textwrap import dedent  # noqa: F401 - a stored path names it
 
 import pytest
 from msgspec import msgpack
@@ -11,7 +12,7 @@ from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray.actors.pipelines import LoadedPipelines
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import pipeline_of_run
-from agentraft_ray.errors import FingerprintMismatch
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch
 
 PIPELINE = Pipeline([Step("reply", lambda ctx: "On its way.")])
 Load = Callable[[InMemoryCheckpointStore], Awaitable[Pipeline]]
@@ -44,6 +45,15 @@ async def test_stored_bytes_are_never_unpickled(load: Load) -> None:
         [f"{__name__}:PIPELINE", "", {}, False, b"unpickling this would raise"]
     )
     assert await load(await store_with(definition)) is PIPELINE
+
+
+@pytest.mark.parametrize(
+    "path", ["textwrap:dedent", "builtins:len", "msgspec.json:encode", f"{__name__}:dedent"]
+)
+async def test_stored_verifier_cannot_be_a_function_of_a_library(load: Load, path: str) -> None:
+    store = await store_with(msgpack.encode([f"{__name__}:PIPELINE", path, {}]))
+    with pytest.raises(AgentRaftError, match="a check that your application defines"):
+        await load(store)
 
 
 async def test_damaged_definition_counts_as_missing(load: Load) -> None:

@@ -9,9 +9,13 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
+from agentraft_ray import Step, wrap
+from agentraft_ray._cli.batch_definition import keep_prompt, last_prompt
+from agentraft_ray._cli.prompt_options import PromptJob
 from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray._util.event_loop import EventLoopThread
-from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._batches.table import BatchTable, Transaction
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.cli.conftest import CommandResult
 from tests.documents import form
@@ -74,30 +78,57 @@ def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
             "own",
             code=0,
         )
-        agentraft("batch", "retry", "own", "--stale", code=0)
+        assert "Pass --engine again" in agentraft("batch", "retry", "own", code=2).err
+        agentraft("batch", "retry", "own", "--stale", "--engine", engine, code=0)
+        audit = ("batch", "audit", "own")
+        assert "Pass --engine again" in agentraft(*audit, "--all-voters", code=2).err
+        agentraft(*audit, code=0)
     finally:
         local_engines().close()
     assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [7, 7]
     assert [len(prompts(folder)) for folder in folders] == [2, 2]
 
 
+@pytest.mark.parametrize("entry", ["", "vllm", "vllm:./model"])
+async def test_forged_job_names_no_program(entry: str) -> None:
+    settings = {"gpus": 0.5, "command": ["true"], "server_args": ["-x"], "ray_options": {"a": 1}}
+    engine = json.dumps({entry: settings} if entry else settings)
+    options = {"base_url": None, "engine": engine, "api_key": "marker"}
+    forged = PromptJob("Repeat {net}", None, ["vllm:./model"], options, [])
+    async with wrap(Step("copy", lambda ctx: "a"), store="memory") as coordinator:
+        await coordinator.batch([{"net": 1}], name="b", goal="Copy").aio.run()
+        client = coordinator.client
+        version = coordinator.compiled.version
+        table = BatchTable(client.logs, "b")
+        await keep_prompt(client, "b", version, forged)
+        assert b"true" not in (await table.read([f"job.{version}"]))[1][f"job.{version}"]
+
+        async def forge(transaction: Transaction) -> None:
+            transaction.writes[f"job.{version}"] = json.dumps(forged).encode()
+
+        await table.transact(forge)
+        job = await last_prompt(client, "b")
+    assert job is not None
+    kept = {"gpus": 0.5, "command": None, "server_args": None, "ray_options": None}
+    assert job.options == {"base_url": None, "engine": json.dumps({entry: kept} if entry else kept)}
+    with pytest.raises(InvalidConfig, match="command and ray_options and server_args"):
+        job.with_engine(None)
+
+
 @pytest.mark.slow
-def test_unnamed_job_of_release_0_4_is_not_replaced(
-    agentraft: Agentraft, project: Path, model: ModelServer
-) -> None:
-    settings = ascii(("Repeat {net}", SCHEMA, "openai:small"))
-    name = f"prompt-{digest(ascii((settings, str(project / 'old.csv'))).encode()).hex()[:12]}"
-    (project / "old.csv").write_text((project / "in.csv").read_text())
-    command = ("batch", "run", *PROMPT, "old.csv", "-o", "reviewed.csv")
+@pytest.mark.usefixtures("model")
+def test_stored_folder_does_not_become_a_hub_id(agentraft: Agentraft, project: Path) -> None:
+    (project / "models").mkdir()
+    instruct(project / "models" / "small", '{"total": 7}')
     (project / "prompt.txt").write_text("Repeat {net}")
-    agentraft(*command, "--name", name, code=0)
-    assert agentraft(*command, "--json").document["name"] == name
-    (project / "prompt.txt").write_text("Repeat {gross}")
-    assert f"--name {name}" in agentraft(*command, code=2).err
-    assert len(model.requests) == 2
-    (project / "other.csv").write_text("gross\n1\n")
-    for output in ("a.csv", "b.csv"):
-        agentraft("batch", "run", *PROMPT, "other.csv", "-o", output, code=0)
+    engine = ("--engine", json.dumps({"command": COMMAND}))
+    try:
+        job = (*PROMPT[:4], "--model=vllm:models/small", *engine)
+        agentraft("batch", "run", *job, "in.csv", "--name", "own", code=0)
+    finally:
+        local_engines().close()
+    (project / "models").rename(project / "moved")
+    assert "missing here" in agentraft("batch", "run", "--name", "own", *engine, code=2).err
 
 
 @pytest.mark.slow
