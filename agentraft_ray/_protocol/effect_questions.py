@@ -8,7 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agentraft_ray._protocol.records import ListedCall, ListedEffect, Question, abbreviated
+from agentraft_ray._protocol.records import (
+    EffectRef,
+    ListedCall,
+    ListedEffect,
+    Question,
+    abbreviated,
+)
 
 __all__ = [
     "MAX_LISTED_EFFECTS",
@@ -139,13 +145,17 @@ def removed_key_question(keys: Sequence[ListedEffect]) -> Question:
     return Question(text, options, cause="unknown_effect", effects=listed)
 
 
-def unknown_effect_question(name: str, error: str) -> Question:
-    """Return the question whether an effect without a recorded result has happened."""
+def unknown_effect_question(name: str, error: str, foreign: EffectRef | None) -> Question:
+    """Return the question whether an effect without a recorded result has happened.
+
+    `foreign` is the effect if another lineage has started it.
+    """
     reason = f" ({error})" if error else ""
     return Question(
         f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?",
         ("yes", "no"),
         cause="unknown_effect",
+        unknown_effect=foreign,
     )
 
 

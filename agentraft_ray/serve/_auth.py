@@ -9,15 +9,18 @@ import hashlib
 import hmac
 import re
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
 from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick
+from agentraft_ray._protocol.effect_answers import answers_to, selected, undoing
 from agentraft_ray._protocol.messages import SendBack
+from agentraft_ray._protocol.records import EffectRef, ListedEffect, Question
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._outputs import payload_data
@@ -223,7 +226,8 @@ async def authorized(
 ) -> tuple[Decision, int]:
     """Return a client's decision with its author, and the number of reviewers who must agree.
 
-    Permissions are checked against the waiting run, so its parent run grants no extra access.
+    Permissions are checked against the waiting run, so its parent run grants no extra access, and
+    against the runs of the effects that an answer can repeat.
     Raises Refusal and the errors of `Client.decide`.
     """
     run = await RunDecisions.read(client.logs, decision.run_id)
@@ -256,15 +260,17 @@ async def authorized(
         elif wait.about in ("question", "entity"):
             answer = command.text if isinstance(command, Answer) else command.kind
             output = {"question": wait.question.text, "answer": answer}
-        needed = await approvers.needed(
-            Approval(
-                by=principal.name,
-                run_id=state.run_id,
-                pipeline=state.plan.spec.name,
-                step=state.plan.name(wait.step),
-                output=output,
+        steps = [(state.run_id, state.plan.spec.name, state.plan.name(wait.step))]
+        has_rules = principal.pipelines or not approvers.is_default
+        if has_rules and wait.about == "question" and isinstance(command, Answer):
+            steps += await _other_steps(
+                client, principal, state.plan.spec.name, wait.question, command
             )
-        )
+        for run_id, pipeline, step in dict.fromkeys(steps):
+            approval = Approval(
+                by=principal.name, run_id=run_id, pipeline=pipeline, step=step, output=output
+            )
+            needed = max(needed, await approvers.needed(approval))
     return decision, 1 if decision.needs_approval else needed
 
 
@@ -275,14 +281,61 @@ def check_may_correct(approvers: Approvers, principal: Principal) -> None:
         raise Refusal(403, "not-allowed", "A correction would bypass the server's approvers rule.")
 
 
-def check_may_mark_undone(approvers: Approvers) -> None:
-    """Raise Refusal unless one client may mark effects as undone, which lets them run again."""
+async def check_may_mark_undone(
+    client: Client, approvers: Approvers, principal: Principal, run_id: str, names: Sequence[str]
+) -> None:
+    """Raise Refusal unless a client may mark these effects as undone, which lets them run again."""
+    if not names:
+        return
     if not approvers.is_default:
         raise Refusal(
             403,
             "not-allowed",
             "Marking effects as undone would bypass the server's approvers rule.",
         )
+    if principal.pipelines:
+        listed = await read_listed(client.logs, await client.logs.fold(run_id))
+        _check_expired_children(principal, selected(listed, names))
+        for answer in undoing(selected(listed, names)):
+            await _checked_pipeline(client, principal, answer.effect)
+
+
+async def _other_steps(
+    client: Client, principal: Principal, own: str, question: Question, answer: Answer
+) -> list[tuple[str, str, str]]:
+    """Return the run, pipeline and step of each effect that an answer can repeat or replace.
+
+    Effects of the pipeline `own` are left out. Raises Refusal if the client lacks another one.
+    """
+    if answer.text == "undone":
+        _check_expired_children(principal, selected(question.effects, answer.effects))
+    answers = answers_to(question, answer.text, answer.effects)
+    effects = [it.effect for it in answers if it.kind in ("same", "undone")]
+    if question.unknown_effect is not None:
+        effects.append(question.unknown_effect)
+    steps = [(it.run_id, await _checked_pipeline(client, principal, it), it.step) for it in effects]
+    return [(run_id, pipeline, step) for run_id, pipeline, step in steps if pipeline != own]
+
+
+def _check_expired_children(principal: Principal, effects: Iterable[ListedEffect]) -> None:
+    """Raise Refusal if a restricted token means a child run whose log has expired."""
+    if principal.pipelines and any(effect.kind == "child" for effect in effects):
+        raise Refusal(
+            403,
+            "pipeline",
+            "The pipelines of an expired child run are unknown, so only a token for all pipelines "
+            "may mark it as undone.",
+        )
+
+
+async def _checked_pipeline(client: Client, principal: Principal, effect: EffectRef) -> str:
+    """Return the pipeline that has started an effect, or raise Refusal if the client lacks it.
+
+    A run also lists the effects of its descendants, and may ask about those of its ancestors.
+    """
+    pipeline = (await client.logs.first_record(effect.run_id)).plan.name
+    check_pipeline_access(principal, pipeline)
+    return pipeline
 
 
 async def decide(

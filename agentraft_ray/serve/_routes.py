@@ -533,8 +533,9 @@ async def retry_run(
 ) -> Forked:
     """Retry a failed or cancelled run from the failed step, keeping its id and idempotency keys."""
     payload = payload or Retrying.model_validate({})
-    if payload.undone:
-        check_may_mark_undone(services.approvers)
+    await check_may_mark_undone(
+        services.client, services.approvers, principal, run_id, payload.undone
+    )
     await services.client.retry(
         run_id,
         budget=budget_of(payload.budget),
@@ -560,8 +561,9 @@ async def fork_run(
 
     The new run shares the original's effects and idempotency keys, so no effect is repeated.
     """
-    if payload.undone:
-        check_may_mark_undone(services.approvers)
+    await check_may_mark_undone(
+        services.client, services.approvers, principal, run_id, payload.undone
+    )
     new_id = payload.run_id or key_id(principal, idempotency_key, "fork", run_id) or None
     fork_id = await services.client.fork(
         run_id, payload.step, new_id=new_id, undone=payload.undone, by=principal.name

@@ -422,7 +422,8 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
     if status != "unknown":
         return status == "succeeded"
     error = record.error.message if record.error else record.details and record.details.error
-    key = ref.key if ref.lineage == history.catalog.lineage else ref.id.encode()
+    is_own = ref.lineage == history.catalog.lineage
+    key = ref.key if is_own else ref.id.encode()
     question_id = digest_of_parts(key, b"%d" % ref.position)[:16]
-    question = unknown_effect_question(record.name, error or "")
+    question = unknown_effect_question(record.name, error or "", None if is_own else ref)
     return await history.execution.answer(scope, question_id, question) != "no"
