@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +13,11 @@ from markdownify import MarkdownConverter
 from selectolax.lexbor import LexborHTMLParser
 
 _MAX_COLUMNS = 100  # A cell spans no further, so that a small mail cannot become a huge text.
+# Each enclosing quotation or list adds a prefix to every line. Real mail shrinks instead.
+_MAX_GROWTH = 4
+_SPARE_CHARS = 200
+_STRUCK = "_struck"  # The mark in `parent_tags` of an element that strikes out all of its lines.
+_TABLE_PARTS = ("tbody", "tfoot", "thead", "tr")  # Their text is in their cells.
 # markdownify would join the words of these elements to their neighbors.
 _BLOCKS = frozenset(
     "address aside button center details fieldset figure footer form header legend main nav option "
@@ -26,21 +34,30 @@ _TABLE_ROW = re.compile(r"^\| ", re.MULTILINE)
 def text_of_html(html: str) -> str:
     """Return the text, tables and links of an HTML document.
 
+    If the elements are nested too deeply, or the text would be several times as long as the markup,
+    return the markup itself, which is complete.
+
     >>> text_of_html("<table><td>Tea<td><td><b>3</b>.50</table>")
     '| Tea |  | 3.50 |'
     """
+    max_chars = _MAX_GROWTH * len(html) + _SPARE_CHARS
     # Lexbor closes elements as browsers do. Python's parser would nest the cells of the example.
     normalized = LexborHTMLParser(html).html or ""
-    try:
-        return _Converter().convert(normalized).strip()
-    except RecursionError:  # Hundreds of unclosed elements. The markup is longer, but complete.
-        return html
+    # It also repeats an unclosed element, with its attributes, in every further paragraph.
+    if len(normalized) <= max_chars:
+        with contextlib.suppress(RecursionError, _TooLongError):
+            return _Converter(max_chars).convert(normalized).strip()
+    return html
+
+
+class _TooLongError(Exception):
+    """The text is out of proportion to the markup."""
 
 
 class _Converter(MarkdownConverter):
     """A converter for mail, whose tables are nested and mostly serve as layout."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_chars: int) -> None:
         super().__init__(
             strip=_UNMARKED,
             escape_asterisks=False,
@@ -50,15 +67,25 @@ class _Converter(MarkdownConverter):
             wrap_width=None,
         )
         self._cells: dict[int, str] = {}
+        self._items = Counter[int]()
+        self._max_chars = max_chars
+        self._chars = 0  # The length of all text so far.
 
     def process_tag(self, node: Any, parent_tags: set[str]) -> str:
         style = node.get("style", "").lower()
         tags = parent_tags - {"_inline"}  # A cell may hold the paragraphs of the whole mail.
         if _PRE_STYLE.search(style):
             tags.add("pre")
+        is_struck = node.name == "strike" or "line-through" in style
+        if is_struck and node.name not in _TABLE_PARTS:
+            tags.add(_STRUCK)
+        earlier_chars = self._chars
         text: str = super().process_tag(node, tags)  # type: ignore[misc]
-        if text.strip() and (node.name == "strike" or "line-through" in style):
+        if is_struck and _STRUCK not in parent_tags:
             text = re.sub(r"\S(?:.*\S)?", r"~~\g<0>~~", text)
+        self._chars = max(self._chars, earlier_chars + len(text))
+        if self._chars > self._max_chars:
+            raise _TooLongError
         if node.name in ("td", "th"):
             self._cells[id(node)] = text.strip()
             return ""
@@ -90,6 +117,16 @@ class _Converter(MarkdownConverter):
         if kind in ("checkbox", "radio"):
             return " [x] " if el.has_attr("checked") else " [ ] "
         return "" if kind == "hidden" else f" {el.get('value', '')} "
+
+    def convert_li(self, el: Any, text: str, parent_tags: set[str]) -> str:
+        if el.parent.name != "ol":
+            return str(super().convert_li(el, text, parent_tags))  # type: ignore[misc]
+        # markdownify counts the earlier items for each item, and accepts a start of any length.
+        start = re.fullmatch(r"[0-9]{1,9}", el.parent.get("start", ""))
+        bullet = f"{(int(start[0]) if start else 1) + self._items[id(el.parent)]}. "
+        self._items[id(el.parent)] += 1
+        indented = textwrap.indent(text.strip(), " " * len(bullet))
+        return f"{bullet}{indented.lstrip()}\n" if indented else "\n"
 
     def convert_option(self, el: Any, text: str, parent_tags: set[str]) -> str:
         return f"[x] {text}" if el.has_attr("selected") else text

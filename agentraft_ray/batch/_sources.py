@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import IO, Any, Literal, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.numbered_lines import MAX_LINE_CHARS
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import has_pages, type_by_name
@@ -52,7 +53,8 @@ _FIRST_PORTABLE_YEAR = 1900
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
 _MAX_COUNTED_BYTES = 16 * 1024 * 1024  # Counting the rows of more text would delay the first row.
 _MAX_EXAMINED_FILES = 32  # A folder in an object store may hold a million JSON documents.
-_MAX_EXAMINED_LINE_CHARS = 64 * 1024 * 1024
+_SHOWN_LINE_CHARS = 200
+_SKIPPED_CHARS = 1024 * 1024
 _COMPRESSIONS = (".gz", ".zst", ".zstd")
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
 _DAMAGE = (ValueError, EOFError, zlib.error, OSError)
@@ -232,7 +234,7 @@ def _format(name: str) -> str | None:
 def _json_shape(file: InputFile) -> Literal["empty", "one_line", "lines", "document"]:
     """Return whether a file starts with an object on one line, and whether more lines follow."""
     with _open_text(file) as text:
-        lines = filter(str.strip, iter(partial(text.readline, _MAX_EXAMINED_LINE_CHARS), ""))
+        lines = filter(str.strip, iter(partial(text.readline, MAX_LINE_CHARS), ""))
         if not (first := next(lines, "").strip()):
             return "empty"
         if first.startswith("{"):
@@ -397,9 +399,21 @@ def _open_text(file: InputFile) -> Iterator[IO[str]]:
             yield text
 
 
+class _LongLine(str):
+    """The start of a line that is too long to read."""
+
+    __slots__ = ()
+
+
 def _lines(file: InputFile) -> Iterator[str]:
     with _open_text(file) as text:
-        yield from text
+        while line := text.readline(MAX_LINE_CHARS):
+            if len(line) < MAX_LINE_CHARS:
+                yield line
+                continue
+            yield _LongLine(line[:_SHOWN_LINE_CHARS])
+            while line and not line.endswith("\n"):
+                line = text.readline(_SKIPPED_CHARS)
 
 
 def _uses_quoting(file: InputFile, reads: _Reads) -> bool:
@@ -478,7 +492,10 @@ def _exact_float(text: str) -> float:
 def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
     decoder = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_float=_exact_float)
     for number, line in enumerate(lines, 1):
-        if line.strip():
+        if isinstance(line, _LongLine):
+            reason = f"Line {number} of {name} must have fewer than {MAX_LINE_CHARS:,} characters."
+            yield Unreadable(reason, str(line))
+        elif line.strip():
             try:
                 yield decoder.decode(line)
             except (ValueError, ArithmeticError, RecursionError) as error:
@@ -489,9 +506,24 @@ def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
 
 def _csv_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator[Any]:
     csv.field_size_limit(max(csv.field_size_limit(), _MAX_CSV_FIELD_CHARS))
+    record_chars = 0
+
+    def lines() -> Iterator[str]:
+        nonlocal record_chars
+        for number, line in enumerate(_lines(file), 1):
+            # A quoted field that never ends reaches its own limit first, and fails only one row.
+            record_chars += len(line)
+            if isinstance(line, _LongLine) or record_chars > 2 * MAX_LINE_CHARS:
+                # The start of the next record is unknown.
+                raise InvalidConfig(
+                    f"The record at line {number} of {file.name} must have fewer than "
+                    f"{MAX_LINE_CHARS:,} characters. Correct or remove it."
+                )
+            yield line
+
     # Without `strict`, a stray quote silently joins the following rows into one field.
     reader = csv.reader(
-        _lines(file),
+        lines(),
         delimiter="\t" if _format(file.name) == "tsv" else ",",
         quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
         strict=True,
@@ -505,6 +537,7 @@ def _csv_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator
     _check_unique(header, reads, file.name)
     while True:
         first = reader.line_num + 1
+        record_chars = 0
         try:
             cells = next(reader)
         except StopIteration:

@@ -21,7 +21,9 @@ from pydantic import BaseModel
 from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
 from agentraft_ray._util.locations import open_location
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.batch._sources import open_source
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier import read_cases
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 
 NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)
@@ -431,3 +433,35 @@ async def test_named_tuple_must_keep_the_order_of_the_columns() -> None:
         with pytest.raises(InvalidConfig, match="same order"):
             await batch.retry(ids=[0], pipeline=Pipeline([Step("find", reversed_span)], "shop"))
         assert (await batch.to_arrow())["start"].to_pylist() == [1]
+
+
+@pytest.mark.parametrize("compression", ["gz", "zst"])
+def test_long_line_is_not_read_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compression: str
+) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._sources.MAX_LINE_CHARS", 1_000)
+
+    def records(kind: str, text: str) -> list[Any]:
+        path = tmp_path / f"rows.{kind}.{compression}"
+        codec = "gzip" if compression == "gz" else "zstd"
+        path.write_bytes(pa.compress(text.encode(), codec, asbytes=True))
+        return list(open_source(path).records)
+
+    long = "x" * 5_000
+    first, skipped, last = records("jsonl", f'{{"a": 1}}\n{{"a": "{long}"}}\n{{"a": 3}}\n')
+    assert (first, last) == ({"a": 1}, {"a": 3})
+    assert "Line 2 of" in skipped.reason
+    assert len(skipped.text) < 1_000
+    for kind in ("csv", "tsv"):
+        with pytest.raises(InvalidConfig, match="record at line 3"):
+            records(kind, f"a\n1\n{long}\n3\n")
+    with pytest.raises(InvalidConfig, match="must have fewer than 1,000"):
+        records("csv", "a\n" + '"\n",' * 1_000)
+    assert len(records("csv", "a\n" + "1\n" * 5_000)) == 5_000
+
+
+def test_long_line_of_labels_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray._util.numbered_lines.MAX_LINE_CHARS", 1_000)
+    (path := tmp_path / "labels.jsonl.gz").write_bytes(gzip.compress(b"\n" + b"x" * 5_000))
+    with pytest.raises(InvalidConfig, match="Line 2 of .* fewer than 1,000 bytes"):
+        read_cases(path)

@@ -30,6 +30,8 @@ def mail(body: bytes, kind: str = "text/html", encoding: str = "8bit") -> bytes:
     [
         ("<style>p {}</style><p>a_b\n<b>12</b>.50<!-- c --></p></html>end", "a_b 12.50\n\nend"),
         ('<a href="/?a&copy=2"><img alt=Pay src=x.png></a>', "[Pay](/?a&copy=2)"),
+        ("<strike><strike>1<br>2</strike></strike>", "~~1~~  \n~~2~~"),
+        ("<ol start=9><li>a<br>b<li><li>c</ol>", "9. a  \n   b\n11. c"),
         ("<center>1</center><center>2</center>", "1\n2"),
         ('<i style="text-decoration:line-through">9</i> 5<sup>99</sup>', "~~9~~ 5^99"),
         ('<div style="white-space: pre-wrap">1\n200</div>', "1\n200"),
@@ -41,6 +43,26 @@ def mail(body: bytes, kind: str = "text/html", encoding: str = "8bit") -> bytes:
 )
 def test_html_becomes_text(html: str, text: str) -> None:
     assert read_text(File(mail(html.encode()))).strip() == text
+
+
+@pytest.mark.parametrize(
+    ("opening", "line"),
+    [
+        ("<strike>" * 30, "word<br>"),
+        ("<blockquote>" * 30, "word<br>"),
+        ("<ul><li>" * 30, "word<br>"),
+        ("<dl><dd>" * 30, "word<br>"),
+        (f"<ol start={'1' * 100}><li>", "word<br>"),
+        (f"<p><a href={'x' * 200}>", "<p>word"),
+        ("<table><td colspan=99 rowspan=0>a<td>b", "<tr><td>word"),
+    ],
+    ids=range(7),
+)
+def test_text_stays_in_proportion_to_the_mail(opening: str, line: str) -> None:
+    data = mail((opening + line * 200).encode())
+    text = read_text(File(data))
+    assert text.count("word") == 200
+    assert len(text) < 4 * len(data)
 
 
 def test_deeply_nested_html_loses_nothing() -> None:
