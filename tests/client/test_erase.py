@@ -474,7 +474,8 @@ async def test_evaluation_without_links_is_named(row_ids: list[str]) -> None:
         await BatchTable(client.logs, name).create()
         for row_id in row_ids:
             await evaluator.batch([Task(GONE, id=row_id)], name=name).aio.run()
-        assert "nightly" in "".join((await client.erase("a")).remaining)
+        remaining = "".join((await client.erase("a")).remaining)
+        assert all(copy in remaining for copy in ("nightly", "Models trained", "shadow verifier"))
 
 
 @pytest.mark.slow

@@ -146,6 +146,17 @@ async def test_shuffled_inputs_are_saved_only_by_force(
     assert "was saved by force" in caplog.text
 
 
+async def test_relative_folders_never_become_hub_ids(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    file = write_lines(tmp_path / "rows", tickets(60, labelled=60))
+    with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
+        await train_verifier("models/teams", files=file, model=Path("bases/encoder"))
+    result = await train_verifier("models/teams", files=file, force=True)
+    assert "TrainedVerifier('./models/teams')" in str(result)
+
+
 async def test_doubt_escalates_in_batches_outside_the_event_loop(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
