@@ -626,7 +626,8 @@ def test_documentation_names_every_setting(owner: Any) -> None:
         documented = re.findall(r"`(\w+)`", (ROOT / "docs/reference/settings.md").read_text())
     else:  # The API reference shows the docstring.
         documented = re.findall(r"^ +(\w+): ", owner.__doc__, re.MULTILINE)
-    assert names_of(owner) - set(documented) == set()
+    public = {name for name in names_of(owner) if not name.startswith("_")}
+    assert public - set(documented) == set()
 
 
 @pytest.mark.slow

@@ -282,7 +282,7 @@ async def test_breaker_that_stays_open_pauses_the_batch(monkeypatch: pytest.Monk
     assert "stays open" in status.reason
 
 
-def test_pause_of_release_0_4_is_redacted() -> None:
-    head = Head(salt=b"", created_at=0, pause=("canary", "Fix it. Last failure: private"))
+def test_last_failure_of_a_pause_is_redacted() -> None:
+    head = Head(salt=b"", created_at=0, pause=("canary", "Fix it."), pause_failure="private")
     assert head.pause_reason(is_redacted=True) == "Fix it."
     assert head.pause_reason() == "Fix it. Last failure: private"

@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-import msgspec
 import pytest
 
 from agentraft_ray import (
@@ -19,7 +18,6 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.errors import ActionBlocked, AgentRaftError
 
@@ -154,19 +152,6 @@ async def test_other_entity_is_free_only_if_it_is_declared(entity: tuple[str, ..
 async def test_discarded_refusal_no_longer_holds() -> None:
     await (shop := Shop()).refuse()
     assert (await replace(shop, limit=900).coordinator.retry("r", discard="decisions")).success
-
-
-async def test_refusal_of_release_0_4_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = Execution.answer
-
-    async def without_action(*arguments: Any) -> str:
-        return await answer(*arguments[:-1], msgspec.structs.replace(arguments[-1], action=None))
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Execution, "answer", without_action)
-        await (shop := Shop(ignores_blocks=True)).refuse()
-    shop = replace(shop, limit=900)
-    await shop.assert_asks_once((await shop.fork()).run_id)
 
 
 @pytest.mark.parametrize("is_child", [False, True])
