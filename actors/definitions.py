@@ -256,6 +256,8 @@ def definition_of(
         verifier_path = ""
     else:
         verifier_path = path_of(verifier, modules)
+        if not _is_own(verifier, verifier_path, found, pipeline_path):
+            verifier_path = ""  # Other processes would reject the path.
     by_value: dict[str, Any] = {}
     if not pipeline_path:
         by_value["pipeline"] = found
@@ -284,14 +286,19 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
     """
     definition: PickledDefinition = decode(data, PickledDefinition)
     by_value = _unpickled(definition.value) if definition.value else {}
-    pipeline = (
-        pipeline or by_value.get("pipeline") or as_pipeline(import_object(definition.pipeline))
-    )
+    given = pipeline or by_value.get("pipeline")
+    pipeline_path = "" if given else definition.pipeline
+    pipeline = given or as_pipeline(import_object(pipeline_path))
     _check_kind(pipeline, Pipeline, definition.pipeline)
     verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
-        _check_is_own(verifier, definition.verifier, pipeline)
+        if not _is_own(verifier, definition.verifier, pipeline, pipeline_path):
+            raise InvalidConfig(
+                "A verifier with an import path must be a Verifier or a check that your "
+                f"application defines, got {definition.verifier!r:.200}. Call that function from a "
+                "check of your own."
+            )
     elif verifier is None:
         from agentraft_ray.coordinator._wrap import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
@@ -321,24 +328,24 @@ def _check_kind(found: object, kind: type, name: object) -> None:
         )
 
 
-def _check_is_own(check: object, path: str, pipeline: Pipeline) -> None:
-    """Reject the path of a library's function as a verifier.
+def _is_own(check: object, path: str, pipeline: Pipeline, pipeline_path: str) -> bool:
+    """Return False if a verifier is a library's function, which an import path must not name.
 
     A check receives a task's inputs as its arguments. A writer of the store chooses both the path
     and the inputs, and could therefore make this process run any command.
     """
     if isinstance(check, Verifier) or not (callable(check) or isinstance(check, list | tuple)):
-        return
+        return True
     module, _, attribute = path.partition(":")
     if "<locals>" not in getattr(check, "__qualname__", "<locals>"):
         module = getattr(check, "__module__", None) or ""  # The application may have imported it.
     elif "." in attribute:
-        module = ""  # The path may lead through the application to a library.
-    if not is_application(module, {name.partition(".")[0] for name in step_modules(pipeline)}):
-        raise InvalidConfig(
-            f"A verifier with an import path must be a Verifier or a check that your application "
-            f"defines, got {path!r:.200}. Call that function from a check of your own."
-        )
+        return False  # The path may lead through the application to a library.
+    own = step_modules(pipeline)
+    pipeline_module, _, variable = pipeline_path.partition(":")
+    if variable.isidentifier():  # A longer path may lead through a library to the application.
+        own.append(pipeline_module)
+    return is_application(module, {name.partition(".")[0] for name in own})
 
 
 def _rules_in(module: str) -> dict[str, tuple[str, ...]]:

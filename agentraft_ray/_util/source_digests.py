@@ -72,10 +72,14 @@ def has_source(module: str) -> bool:
 def is_application(module: str, packages: Collection[str]) -> bool:
     """Return True if a module is not installed, or belongs to one of the `packages`."""
     package = module.partition(".")[0]
-    file = str(_namespace(module).get("__file__"))
     if package in _LIBRARIES:
         return False
-    return package in (*packages, *_MAIN) or not _is_installed(Path(file))
+    if package in (*packages, *_MAIN):
+        return True
+    file = _namespace(module).get("__file__")
+    if file is None and module in sys.modules:  # The module may be lazy.
+        file = _file_of(module)
+    return not _is_installed(Path(str(file)))
 
 
 def function_digest(function: object) -> str:
