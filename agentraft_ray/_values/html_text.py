@@ -27,7 +27,9 @@ _BLOCKS = frozenset(
 _UNMARKED = ["b", "code", "em", "i", "kbd", "samp", "strong"]
 _BLOCK_STYLE = re.compile(r"display\s*:\s*(?:block|flex|grid|table)")
 _PRE_STYLE = re.compile(r"white-space\s*:\s*pre")
-_PADDING = re.compile(r"(?:[\u00ad\u034f\u200b\u200c\ufeff]+\s+){2,}")  # It fills inbox previews.
+_INVISIBLE = r"[\u00ad\u034f\u200b\u200c\ufeff]"
+# Padding fills inbox previews. Without the lookbehind, the search would take quadratic time.
+_PADDING = re.compile(rf"(?<!{_INVISIBLE})(?:{_INVISIBLE}+\s+){{2,}}")
 _TABLE_ROW = re.compile(r"^\| ", re.MULTILINE)
 
 

@@ -65,6 +65,15 @@ def test_text_stays_in_proportion_to_the_mail(opening: str, line: str) -> None:
     assert len(text) < 4 * len(data)
 
 
+@pytest.mark.slow
+def test_padding_is_removed_without_searching_it_again() -> None:
+    # A search from each of these characters would take an hour.
+    unspaced = "\u200b" * 500_000
+    html = "<p>Hello" + "\u034f\u200c " * 50 + f"Ann<p>{unspaced}Bye"
+    text = read_text(File(mail(html.encode())))
+    assert text.split() == ["Hello", "Ann", f"{unspaced}Bye"]
+
+
 def test_deeply_nested_html_loses_nothing() -> None:
     assert read_text(File(mail(b"<font>word " * 2_000))).count("word") == 2_000
 
