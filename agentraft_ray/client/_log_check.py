@@ -33,7 +33,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
-from agentraft_ray._util.stored_format import FORMAT
+from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.checkpoint._encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, payloads_of
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -173,9 +173,8 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
             "--export FILE`."
         ) from None
     if not is_supported:
-        raise InvalidConfig(
-            f"An exported log must have the format {FORMAT!r}, got {head['format']!r:.100}."
-        )
+        alternative = "That release can also check this file."
+        raise InvalidConfig(other_format("The exported log", str(head["format"]), alternative))
     opened = cipher or NoCipher()
 
     async def records() -> AsyncIterator[bytes]:

@@ -13,6 +13,7 @@ import pytest
 from agentraft_ray import Checkpoint, Pipeline, RedisCheckpointStore, Step, Task, __version__, wrap
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.client import Client
+from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.errors import InvalidConfig, StoreError
 from agentraft_ray.pipeline import ErrorBound
 from agentraft_ray.verifier import Proportion
@@ -161,6 +162,12 @@ async def test_old_archive_is_rejected(
         await store.archive_finished()
     await store.close()
     assert files_in(tmp_path) == {expired: b"old"}
+
+
+async def test_old_exported_log_is_rejected() -> None:
+    head = {"format": "4", "run_id": "run", "records": 0, "head": "", "outcome": ""}
+    with pytest.raises(InvalidConfig, match=r"format 4 of AgentRaft 0\.6.* release that wrote it"):
+        await audit_file(json.dumps(head))
 
 
 def test_old_bound_is_rejected(tmp_path: Path) -> None:
