@@ -37,7 +37,7 @@ VLLM = "vllm"
 BEDROCK_REGION = "us-east-1"
 """The region that is used if none is configured."""
 
-# The suffixes of the credential variables whose values are secret.
+# The suffixes of the secret variables of an `ambient` provider, whose others name a role or a file.
 _SECRET = ("_KEY", "_TOKEN", "_TOKEN_BEDROCK")
 
 _SCHEMA = ModelTraits(Mechanism.SCHEMA)
@@ -289,7 +289,9 @@ def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
     if (known := PROVIDERS.get(provider)) is None:
         return []
     names = [name for names in (*known.credentials, known.other_secrets) for name in names]
-    return [environ[name] for name in names if name.endswith(_SECRET) and environ.get(name)]
+    if known.ambient:
+        names = [name for name in names if name.endswith(_SECRET)]
+    return [environ[name] for name in names if environ.get(name)]
 
 
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:

@@ -9,10 +9,13 @@ import re
 import shutil
 import sys
 import textwrap
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from agentraft_ray._providers import ProviderConfig
+from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -53,6 +56,14 @@ def reply(request: ProviderRequest) -> Reply:
     if request.model == "acme-small":
         return Reply(verdict={"verdict": "PASS", "confidence": 1}, tokens=(500, 3))
     return Reply(text="Hello, Ann.", tokens=(20, 700))
+
+
+def test_key_may_have_any_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    provider = replace(
+        PROVIDERS["openai"], credentials=(("ACME_SECRET",),), url="https://api.acme.example/v1"
+    )
+    monkeypatch.setitem(PROVIDERS, "acme", provider)
+    assert ProviderConfig("acme", "x").key_for_sdk({"ACME_SECRET": "key-of-acme"}) == "key-of-acme"
 
 
 @pytest.mark.slow
