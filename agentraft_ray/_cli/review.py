@@ -577,20 +577,16 @@ def _print_item(item: ReviewItem) -> None:
 
 def _side_by_side(effect: EarlierEffectView, call: NewCallView | None) -> str:
     """Return a table of the arguments of an earlier effect, beside those of any new call."""
-    is_certain = effect.kind == "effect" and not effect.is_unknown
-    earlier = f"any action of step {effect.name}" if effect.kind == "key" else effect.name
     new = call.arguments if call else {}
     rows = [
-        ("", "ALREADY DONE" if is_certain else "MAY HAVE BEEN DONE", "REQUESTED NOW", ""),
-        ("action", earlier, call.name if call else "", ""),
+        ("", "MAY HAVE BEEN DONE" if effect.is_unknown else "ALREADY DONE", "REQUESTED NOW", ""),
+        ("action", effect.name, call.name if call else "", ""),
     ]
     for name in effect.arguments | new:
         mark = "<- differs" if name in effect.differing else ""
         rows.append((name, effect.arguments.get(name, ""), new.get(name, ""), mark))
     if effect.result:
-        rows.append(
-            ("idempotency key" if effect.kind == "key" else "result", effect.result, "", "")
-        )
+        rows.append(("result", effect.result, "", ""))
     return table_text(rows if call else [row[:2] for row in rows])
 
 

@@ -472,13 +472,11 @@ def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
     step = attempt.step
     stage = state.stage(step).number
     current = (state.context_digest(step), run.source(step))
-    undone_at = state.key_undone_at(step)  # An earlier sample may hold the receipt.
     attempt.reused = tuple(
         (number, kept)
         for number in numbers
         if (kept := state.kept_samples[step].get(attempt.spec.seat(stage, number)))
         and (kept.inputs, kept.source) == current
-        and kept.at > undone_at
     )
     if not attempt.reused or step in state.decisions.hinted:
         return False

@@ -27,7 +27,6 @@ __all__ = [
     "current_id",
     "selected",
     "selection_problem",
-    "step_key_id",
     "undoing",
 ]
 
@@ -40,11 +39,6 @@ def current_id(effect_id: bytes, undone: Container[bytes]) -> bytes:
     while effect_id in undone:
         effect_id = digest_of_parts(b"after", effect_id)[:16]
     return effect_id
-
-
-def step_key_id(step: str) -> bytes:
-    """Return the id under which the use of a step's first idempotency key counts as an effect."""
-    return digest_of_parts(b"idempotency key", step.encode())[:16]
 
 
 def selected(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
@@ -73,8 +67,6 @@ def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answ
                 f"the outcome of {effect.call.name!r} is unknown, and must be resolved first. Let "
                 "the run continue without marking it, and answer whether it has happened."
             )
-        if answer == "same" and effect.kind != "effect":
-            return f"the idempotency key of step {effect.call.name!r} has no result to pass on."
     return ""
 
 

@@ -22,7 +22,6 @@ __all__ = [
     "differing",
     "earlier_effect_question",
     "meanings",
-    "removed_key_question",
     "rollback_question",
     "unknown_effect_question",
 ]
@@ -109,11 +108,6 @@ def earlier_effect_question(
             "No step has requested these earlier effects again, and the step starts a new child "
             "run. If that run calls the same effect, you are asked to compare the two calls."
         )
-        if any(it.kind == "key" for it in effects):
-            summary += (
-                " That does not apply to an action with an idempotency key: the new run has "
-                "another key, and will carry it out again. Reverse it first if that is wrong."
-            )
     else:
         summary = (
             "The step requests a new effect, which may repeat one of these earlier effects. If "
@@ -121,7 +115,7 @@ def earlier_effect_question(
         )
     known = [it for it in effects if not it.is_unknown]
     options: tuple[str, ...] = ("continue", "undone", "fail") if known else ("continue", "fail")
-    if call and not call.is_child and any(it.kind == "effect" for it in known):
+    if call and not call.is_child and known:
         options = ("same", *options)
     return Question(
         _text(summary, effects, call, options),
@@ -131,18 +125,6 @@ def earlier_effect_question(
         call=call,
         is_comparison=is_comparison,
     )
-
-
-def removed_key_question(keys: Sequence[ListedEffect]) -> Question:
-    """Return the question about the idempotency keys of steps that the pipeline no longer has."""
-    summary = (
-        "A step that has used its idempotency key was renamed or removed. A renamed step gets "
-        "another key, and will act again. To prevent that, let the run fail, and restore the name."
-    )
-    listed = tuple(keys[:MAX_LISTED_EFFECTS])
-    options = ("continue", "undone", "fail")
-    text = _text(summary, listed, None, options)
-    return Question(text, options, cause="unknown_effect", effects=listed)
 
 
 def unknown_effect_question(name: str, error: str, foreign: EffectRef | None) -> Question:
@@ -170,8 +152,6 @@ def _text(
 
 
 def _describe(effect: ListedEffect) -> str:
-    if effect.kind == "key":
-        return f"any action of step {effect.call.name!r} with the idempotency key {effect.result}"
     if effect.kind == "child":
         return f"the unknown effects of the child run {effect.call.name}"
     text = describe_call(effect.call)

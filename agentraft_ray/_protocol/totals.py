@@ -41,7 +41,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         steps: How each step was accepted, "stopped", or "" if it has not ended. It is empty for a
             pipeline of one step.
         effect_decisions: The decisions on earlier effects, which also hold for the run's parent.
-        has_used_keys: Whether the run or a child run may have acted with a step's idempotency key.
+        has_acting_children: Whether a child run has started an effect, or may still start one.
         score: See `BatchRow`, also for `finding`.
     """
 
@@ -66,7 +66,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     retried_index: int = 0
     steps: dict[str, str] = {}
     effect_decisions: tuple[HumanDecision, ...] = ()
-    has_used_keys: bool = False
+    has_acting_children: bool = False
     score: float | None = None
     finding: str = ""
 
@@ -84,8 +84,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             finding=_finding(state),
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
-            has_used_keys=bool(state.key_reads)
-            or any(it.has_acted for it in state.started_children.values()),
+            has_acting_children=any(it.has_acted for it in state.started_children.values()),
             retried_index=state.reopened_position,
             estimated=state.estimated,
             edited_by="; ".join(

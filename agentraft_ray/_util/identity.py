@@ -20,7 +20,7 @@ __all__ = [
     "child_record_id",
     "digest",
     "digest_of_parts",
-    "idempotency_key",
+    "effect_key",
     "is_batch_run",
 ]
 
@@ -120,10 +120,6 @@ def child_record_id(run_id: str) -> bytes:
     return digest_of_parts(b"run", run_id.encode())[:16]
 
 
-def idempotency_key(run_id: str, step: str, version: int, attempt: int | None = None) -> str:
-    """Return the key (32 hex digits) that a step passes to external services.
-
-    The key is the same for all attempts of the step, unless `attempt` is given.
-    """
-    text = f"{run_id}\n{step}\n{version}" + ("" if attempt is None else f"\n{attempt}")
-    return sha256(text.encode()).hexdigest()[:32]
+def effect_key(lineage: str, effect_id: bytes) -> str:
+    """Return the idempotency key (32 hex digits) of an effect of the run `lineage` or its forks."""
+    return digest_of_parts(lineage.encode(), effect_id).hex()[:32]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
 import dataclasses
@@ -14,7 +13,6 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray._protocol.effect_answers import step_key_id
 from agentraft_ray._protocol.journal import CLARIFICATION
 from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
@@ -28,10 +26,10 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._providers.process_permits import check_limit_name
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.declarations import checked_declaration
-from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
+from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
-from agentraft_ray._util.running_step import has_event_loop, running_step
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, running_step
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.output_type import OutputType
@@ -160,7 +158,6 @@ class StepJournal:
         self._functions: dict[DeclaredEffect, tuple[EffectFunction, OutputType]] = {}
         self._tool_calls: dict[tuple[Scope, DeclaredEffect], EffectToolCall] = {}
         self._count = 0
-        self._key_reads: set[bytes] = set()  # the effects around the recorded reads of the key
         self._clarifications = dict(replay.clarifications)
 
     # --- the operations of `StepContext` ---
@@ -233,12 +230,8 @@ class StepJournal:
     ) -> Any:
         """Run an effect unless it has already happened. This implements `StepContext.once`."""
         name = _checked_name(name)
-        ctx = self._ctx
-        key = (
-            {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)}
-            if keyed
-            else {}
-        )
+        effect_id = digest_of_parts(b"effect", name.encode())[:16]
+        key = {"idempotency_key": self.history.catalog.key_of(effect_id)} if keyed else {}
         try:
             arguments = digest_of_arguments((args, dict(kwargs)), name)
         except OutputNotEncodable as error:
@@ -256,7 +249,6 @@ class StepJournal:
             output_type=_type_of(fn, ReceiptType),
             trace=_trace_of("effect", declared.name if declared else name, fn, args, kwargs),
         )
-        effect_id = digest_of_parts(b"effect", name.encode())[:16]
         effect = EffectSpec(effect_id, "named", declared, checked, is_keyed=keyed)
         return self._start_effect(
             self.scope.child(b"effect", name.encode(), arguments), spec, effect
@@ -519,37 +511,24 @@ class StepJournal:
         form = None if schema is None else AnswerForm(schema)
         return self.question(self.scope, text, options, form, default, timeout_s, key)
 
-    def note_key(self, key: str) -> None:
-        """Record that the step has read its idempotency key, and may now act with it.
-
-        A thread waits for the record, so it never receives the key after its step was stopped.
-        """
-        scope = self.scope
-        execution = self.execution
-        if execution.is_closed and not scope.is_in_effect:
-            raise AttemptOver
-        outer = scope.effect_id or scope.enclosing_effect()
-        if outer in self._key_reads or execution.is_closed or execution.interceptor is not None:
-            return
-        self._key_reads.add(outer)
-        key_id = self.replay.key_id or step_key_id(self._ctx.step_name)
-        event = CallEvent(key_id, "call", "keyed", key, path=key_id, outer=outer)
-        if not has_event_loop():
-            write = execution.write if outer else execution.request
-            run_blocking(self.host.run(write(event)))
-        elif asyncio.get_running_loop() is self.host.loop:
-            execution.write_later(event)
-        else:
-            self.host.loop.call_soon_threadsafe(execution.write_later, event)
+    def idempotency_key(self) -> str:
+        """Return the key of the innermost running effect. See `StepContext.idempotency_key`."""
+        submitter = blocked_submitter()
+        scope = self.scope if submitter is None else submitter.run(lambda: self.scope)
+        effect_id = scope.effect_id or scope.enclosing_effect()
+        if not effect_id or scope.is_in_guard:
+            message = (
+                "ctx.idempotency_key must be read inside an effect, but step "
+                f"{self._ctx.step_name!r} read it elsewhere. Make the call with "
+                "ctx.once(NAME, fn, ..., keyed=True), which passes idempotency_key= to fn."
+            )
+            self.execution.reject(NonRetryableError(message))
+        return self.history.catalog.key_of(effect_id)
 
     @property
     def has_children_to_settle(self) -> bool:
         """Whether the step has cancelled a child run with effects, or has left one running."""
         return self.history.has_stopped or bool(self.history.open_children)
-
-    async def begin(self) -> None:
-        """Account for `Replay.removed_keys`, before the step's function starts."""
-        await Accounting(self.history, Scope(), None).begin(self.replay.removed_keys)
 
     async def finish(self) -> None:
         """Account for the earlier effects that the step has returned without."""

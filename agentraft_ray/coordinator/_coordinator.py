@@ -419,8 +419,7 @@ class Coordinator(DecisionVerbs):
                 bound does not cover the result.
             undone: The effects that you have reversed since the run ended, each by its `Action.id`
                 or its unique name. Each step that has received one of them runs again, with its
-                dependents, and performs it again under a new idempotency key. The name of a step
-                stands for its actions with `ctx.idempotency_key`.
+                dependents, and performs it again under a new idempotency key.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.

@@ -13,10 +13,10 @@ from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, ove
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.declarations import checked_declaration, declaration_on
-from agentraft_ray._util.identity import idempotency_key
+from agentraft_ray._util.identity import digest_of_parts, effect_key
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.running_step import has_event_loop
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline._operations import (
     AskOptions,
@@ -59,8 +59,6 @@ class BaseContext:
     voter: str | None = None
     # The voters of all stages, with which `llm` checks its keys and URLs.
     voters: tuple[tuple[str, ...], ...] = field(default=(), repr=False, compare=False)
-    # The step's `Replay.key_number` and `Replay.key_id`.
-    key_suffix: str = field(default="", repr=False, compare=False)
     _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property
@@ -79,22 +77,27 @@ class BaseContext:
 
     @property
     def idempotency_key(self) -> str:
-        """An idempotency key for this step, stable across crashes, retries, rollbacks and forks.
+        """The idempotency key of the effect that is running, as `once(..., keyed=True)` passes it.
 
-        It changes only after a human has marked the step's action as undone, and in a fork with
-        `new_keys=True`. A step that has read the key is not rolled back without a human. A service
-        may return its old receipt for a known key although the amount has changed, so prefer
-        `once(..., keyed=True)`, which notices changed arguments.
+        Read it in the function of a `once` or a `Guard.effect`. It is stable across crashes,
+        retries, rollbacks and forks. Another effect has another key, and so does the repetition of
+        an effect that a human has marked as undone.
+
+        Raises:
+            NonRetryableError: No effect is running. The step ends even if this error is caught.
         """
-        key = idempotency_key(self.keys_of or self.run_id, self.step_name + self.key_suffix, 0)
-        if self.host is not None:
-            self.host.note_key(key)
-        return key
+        if self.host is None:
+            raise NonRetryableError(
+                "ctx.idempotency_key must be read under a coordinator. To call the step directly, "
+                "use ctx.once(..., keyed=True)."
+            )
+        return self.host.journal.idempotency_key()
 
     @property
     def attempt_key(self) -> str:
         """A key that differs for each attempt, for actions that a corrected attempt must repeat."""
-        return idempotency_key(self.run_id, self.step_name, self.lineage, self.attempt)
+        attempt = (self.run_id, self.step_name, self.lineage, self.attempt)
+        return digest_of_parts(ascii(attempt).encode()).hex()[:32]
 
     def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
         """Charge usage to the run's budget and result.
@@ -352,7 +355,7 @@ class StepContext(BaseContext):
 
         Returns:
             The result of `fn`. A human who confirms an unkeyed effect whose result was lost enters
-            it. If the return type of `fn` allows None or is missing, that result is None.
+            it. If the return annotation of `fn` allows None, that result is None.
 
         Raises:
             ActionBlocked: The guard blocked the effect. The name may be used again with other
@@ -376,10 +379,9 @@ class StepContext(BaseContext):
             )
         if self.host is None:
             reject_in_evaluation(f"perform the effect {name!r}")
-            keywords = {
-                **(kwargs or {}),
-                **({"idempotency_key": self.idempotency_key} if keyed else {}),
-            }
+            keywords = dict(kwargs or {})
+            if keyed:
+                keywords["idempotency_key"] = effect_key(self.run_id, name.encode())
             if declared is not None:
                 call = partial(fn, *args, **keywords)
                 return _call_unrecorded(declared.run_unrecorded, (call, self.task))

@@ -136,6 +136,8 @@ class JournalOperations(Protocol):
         keyed: bool,
     ) -> Any: ...
 
+    def idempotency_key(self) -> str: ...
+
     def perform(self, declared: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Perform a call of a function that `Guard.effect` has declared."""
 
@@ -163,9 +165,6 @@ class AttemptHost(Protocol):
 
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection, or None."""
-
-    def note_key(self, key: str) -> None:
-        """Record that the step has read its idempotency key."""
 
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""

@@ -146,7 +146,7 @@ def review(ctx: StepContext) -> Review:
 def publish(ctx: StepContext) -> Published:
     """Write the reviewed draft to the folder that the task names."""
     text = report.render(ctx.outputs["draft"], ctx.run_id)
-    path = report.publish(ctx.task.inputs["out"], text, ctx.idempotency_key)
+    path = report.publish(ctx.task.inputs["out"], text, ctx.attempt_key)
     return Published(path=path, sha256=hashlib.sha256(text.encode()).hexdigest())
 
 

@@ -424,7 +424,7 @@ def test_script_pipeline_without_import_path_must_be_named(
 def test_fork_with_new_pipeline_keeps_idempotency_keys(agentraft: Agentraft, project: Path) -> None:
     (project / "keyed.py").write_text("""
 from agentraft_ray import Pipeline, Step
-pay = Step("pay", lambda ctx: ctx.idempotency_key)
+pay = Step("pay", lambda ctx: ctx.once("pay", lambda: ctx.idempotency_key))
 first = Pipeline([pay], "keyed")
 second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']}")], "keyed")
 """)

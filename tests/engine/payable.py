@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray import Coordinator, Guard, OutputRejected, RunResult, Step, StepContext
 from agentraft_ray.client import WaitView
 
-OWN_ROUTES = ("declared", "repeatable", "once", "keyed", "key inside", "key as argument")
+OWN_ROUTES = ("declared", "repeatable", "once", "keyed", "key inside", "key in declared")
 ROUTES = (*OWN_ROUTES, "child", "grandchild")
 
 
@@ -64,9 +64,8 @@ class Bank:
             "repeatable": lambda: self._repeatable(7, amount),
             "once": lambda: ctx.once("pay", self.transfer, amount),
             "keyed": lambda: ctx.once("pay", self.transfer, amount, keyed=True),
-            "key": lambda: with_key(amount),
             "key inside": lambda: ctx.once("pay", with_key, amount),
-            "key as argument": lambda: ctx.once("pay", self.transfer, amount, ctx.idempotency_key),
+            "key in declared": lambda: Guard().effect(with_key)(amount),
             "child": lambda: ctx.run(self.child, {"amount": amount}),
             "grandchild": lambda: ctx.run(self._middle, {"amount": amount}),
         }

@@ -257,17 +257,15 @@ async def test_samples_that_never_agree_wait_for_review() -> None:
     assert "5 candidates" in (result.error or "")
 
 
-async def test_idempotency_key_is_stable_across_retries() -> None:
-    keys: list[tuple[str, str]] = []
+async def test_each_attempt_has_its_own_key() -> None:
+    keys = set()
 
     def write(ctx: StepContext) -> str:
-        keys.append((ctx.idempotency_key, ctx.attempt_key))
+        keys.add(ctx.attempt_key)
         return f"try {ctx.attempt}"
 
     await run([write], verifier=MockVerifier({"write": [ErrorType.GOAL_DRIFT, ErrorType.NONE]}))
-    (first, first_attempt), (second, second_attempt) = keys
-    assert first == second
-    assert first_attempt != second_attempt
+    assert len(keys) == 2
 
 
 @pytest.mark.parametrize(

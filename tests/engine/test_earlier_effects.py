@@ -15,12 +15,10 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
-    Vote,
 )
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed, InvalidConfig
-from tests.engine.misread_invoice import nested
 from tests.engine.payable import ROUTES, Bank, answer, book, only_wait, read
 from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
 
@@ -82,7 +80,7 @@ async def test_kept_effect_is_asked_about_once_and_named_in_the_row(route: str) 
     assert [effect.is_kept for effect in row.effects] == [True, False, False]
 
 
-@pytest.mark.parametrize("route", [*ROUTES, "key"])
+@pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("amount", [None, 100])
 async def test_rollback_accepts_an_effect_as_undone(route: str, amount: int | None) -> None:
     bank = Bank()
@@ -92,59 +90,15 @@ async def test_rollback_accepts_an_effect_as_undone(route: str, amount: int | No
         result = await answer(coordinator, "undone")
     assert (result.output, bank.paid) == ("booked R-2", [100])
     statuses = [effect.status for effect in result.effects]
-    assert statuses == ([] if route == "key" else ["undone", "succeeded"])
+    assert statuses == ["undone", "succeeded"]
 
 
-@pytest.mark.parametrize("place", ["step", "thread", "child", "uncommitted", "fork"])
-async def test_key_survives_a_rollback_and_needs_a_human(place: str) -> None:
-    keys = []
-
-    async def in_step(ctx: StepContext) -> str:
-        return in_thread(ctx)
-
-    def in_thread(ctx: StepContext) -> str:
-        keys.append(ctx.idempotency_key)
-        return (
-            book(StepContext(TASK, {**ctx.outputs, "pay": ""})) if place == "uncommitted" else "R"
-        )
-
-    child = Step("transfer", in_step)
-    pay = {"thread": in_thread, "child": lambda ctx: ctx.run(child, dict(ctx.outputs))}
-    async with coordinator_for(read, Step("pay", pay.get(place, in_step)), book) as coordinator:
-        run_id = (await coordinator.run(TASK)).run_id
-        if place == "fork":
-            await coordinator.cancel(run_id)
-            await coordinator.resume(run_id := await coordinator.fork(run_id, "read"))
-        assert [it.kind for it in (await only_wait(coordinator, run_id)).effects] == ["key"]
-        assert (await answer(coordinator, "yes", run_id=run_id)).success
-    assert len(keys) > len(set(keys)) == 1
-
-
-async def test_key_that_an_undone_effect_may_have_captured_is_asked_about() -> None:
-    bank = Bank()
-
-    async def pay(ctx: StepContext) -> str:
-        key = ctx.idempotency_key
-
-        async def send(amount: Any) -> str:
-            return await bank.transfer(amount, key)
-
-        return await ctx.once("pay", send, ctx.outputs["read"])
-
-    async with coordinator_for(read, pay, book) as coordinator:
-        await coordinator.run(TASK)
-        bank.payments.clear()
-        await answer(coordinator, "yes", "undone")
-        assert [effect.kind for effect in (await only_wait(coordinator)).effects] == ["key"]
-        assert ((await answer(coordinator, "undone")).output, bank.paid) == ("booked R-2", [100])
-
-
-@pytest.mark.parametrize("route", [*ROUTES, "key"])
+@pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("command", ["retry", "fork", "new keys"])
 async def test_committed_receiver_of_an_undone_effect_runs_again(route: str, command: str) -> None:
     bank = Bank()
     async with coordinator_for(read, bank.step(route, max_retries=0), fails_once()) as coordinator:
-        undone = [effect.id for effect in (await coordinator.run(TASK)).effects] or ["pay"]
+        undone = [effect.id for effect in (await coordinator.run(TASK)).effects]
         bank.payments.clear()
         if command == "retry":
             result = await coordinator.retry("r", undone=undone)
@@ -298,6 +252,9 @@ async def test_unknown_outcome_is_resolved_first(
     assert [effect.status for effect in result.effects].count("succeeded") == 1
 
 
+UNANNOTATED = "no annotation"
+
+
 @dataclass
 class Receipt:
     number: int
@@ -310,7 +267,12 @@ class Receipt:
         (Receipt, ["nine", '{"number": 9}'], "Receipt(number=9)"),
         (Receipt | None, [], "None"),
         (None, [], "None"),
-        (Any, [], "None"),
+        (Any, ["R-9"], "'R-9'"),
+        (UNANNOTATED, ["R-9"], "'R-9'"),
+        (UNANNOTATED, ["12E4"], "'12E4'"),
+        (UNANNOTATED, ['{"id": 9}'], "{'id': 9}"),
+        (UNANNOTATED, ["null"], "None"),
+        ("UndefinedName", ["R-9"], "'R-9'"),
     ],
 )
 async def test_confirmed_effect_needs_a_result_of_its_type(
@@ -319,7 +281,7 @@ async def test_confirmed_effect_needs_a_result_of_its_type(
     def refund() -> Any:
         raise KeyError("the response")
 
-    refund.__annotations__["return"] = returns
+    refund.__annotations__ = {} if returns == UNANNOTATED else {"return": returns}
     step = Step("pay", lambda ctx: [repr(ctx.once("refund", refund)), "sent"])
     async with coordinator_for(step) as coordinator:
         await coordinator.run(TASK)
@@ -375,7 +337,7 @@ async def test_permission_to_skip_effects_never_repeats_one(
     assert (row.status, [row.output], row.reason) == ("succeeded", list(bank.payments), "")
 
 
-@pytest.mark.parametrize("route", ["once", "key", "grandchild"])
+@pytest.mark.parametrize("route", ["once", "grandchild"])
 @pytest.mark.parametrize("fails", [False, True])
 async def test_batch_accepts_the_undone_effect_of_one_row(route: str, fails: bool) -> None:
     bank = Bank()
@@ -435,41 +397,6 @@ async def test_row_names_the_effect_that_its_result_does_not_use(route: str) -> 
             result = await coordinator.result(row.run_id)
             assert [effect.result for effect in result.effects if effect.is_kept] == kept
         assert "amount: 100)" in (await batch.rows())[0].reason
-
-
-@pytest.mark.parametrize("depth", [0, 1])
-@pytest.mark.parametrize(
-    ("choice", "paid"), [("fail", ["R-1"]), ("undone", ["R-2"]), ("continue", ["R-1", "R-2"])]
-)
-async def test_renamed_step_asks_before_it_gets_another_key(
-    depth: int, choice: str, paid: list[str]
-) -> None:
-    bank, store = Bank(), InMemoryCheckpointStore()
-    old, new = (nested(Step(name, bank.step("key", 100).fn), depth) for name in ("pay", "send"))
-    async with (
-        coordinator_for(old, store=store) as first,
-        coordinator_for(new, store=store) as second,
-    ):
-        await first.run(TASK)
-        await second.resume(await second.fork("r", new.name, new_id="renamed"))
-        assert bank.paid == [100]
-        if choice == "undone":
-            bank.payments.clear()
-        await answer(second, choice, run_id="renamed")
-        last, step = (first, old) if choice == "fail" else (second, new)
-        assert (await last.resume(await last.fork("renamed", step.name))).output == paid[-1]
-    assert list(bank.payments) == paid
-
-
-@pytest.mark.parametrize("depth", [0, 1])
-async def test_vote_reuses_no_sample_with_an_undone_key(depth: int) -> None:
-    bank = Bank()
-    step = nested(bank.step("key", 100, vote=Vote([["small"], ["large"]])), depth)
-    async with coordinator_for(step) as coordinator:
-        await coordinator.run(TASK)
-        bank.payments.clear()
-        result = await coordinator.resume(await coordinator.fork("r", step.name, undone=["pay"]))
-    assert (result.output, bank.paid) == ("R-2", [100])
 
 
 @pytest.mark.parametrize("failing", ["read", "pay"])

@@ -510,8 +510,10 @@ async def test_confirmed_effect_frees_the_entities_inside_it(
             await first.resume(run_id := await first.fork(run_id, "support"))
         else:
             await first.retry(run_id)
-        await first.answer(run_id, "yes")
-        assert (await first.resume(run_id)).success
+        for answer in ("yes", "paid"):
+            await first.answer(run_id, answer)
+            result = await first.resume(run_id)
+        assert result.success
         assert (await second.resume("waiter")).output == "paid"
 
 

@@ -683,13 +683,13 @@ async def test_run_waiting_for_approval_survives_store_outage() -> None:
         assert (await waiting).success
 
 
-async def test_idempotency_keys_are_stable_across_resume() -> None:
+async def test_attempt_key_is_stable_across_resume() -> None:
     store = InMemoryCheckpointStore()
-    keys: list[tuple[str, str]] = []
+    keys: list[str] = []
     begun = asyncio.Event()
 
     async def step(ctx: StepContext) -> str:
-        keys.append((ctx.idempotency_key, ctx.attempt_key))
+        keys.append(ctx.attempt_key)
         begun.set()
         await asyncio.sleep(60 if len(keys) == 1 else 0)
         return "done"

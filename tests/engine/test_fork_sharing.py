@@ -45,7 +45,6 @@ class Graph:
 
     def __init__(self, last: str = "") -> None:
         self.calls: list[str] = []
-        self.keys: list[str] = []
         self.last = last
         self.store = InMemoryCheckpointStore()
 
@@ -57,7 +56,6 @@ class Graph:
 
         async def work(ctx: StepContext) -> str:
             self.calls.append(ctx.step_name)
-            self.keys.append(ctx.idempotency_key)
             if ctx.step_name == self.last:
                 await asyncio.gather(
                     *(done[name].wait() for name in ("left", "right") if name != self.last)
@@ -187,16 +185,15 @@ async def test_fork_reruns_changed_branch_and_rejects_changed_ancestor() -> None
 
 
 async def test_fork_inherits_idempotency_keys_unless_new_keys_is_set() -> None:
-    setup = Graph()
-    coordinator = setup.coordinator({"pay": ()})
-    await coordinator.run(Task("t", id="r"))
+    pay = Step("pay", lambda ctx: ctx.once("pay", lambda: ctx.idempotency_key))
+    coordinator = wrap(pay, store=InMemoryCheckpointStore())
+    keys = [(await coordinator.run(Task("t", id="r"))).output]
     first = await coordinator.fork("r", "pay")
     second = await coordinator.fork(first, "pay")
     own = await coordinator.fork(second, "pay", new_keys=True)
     of_own = await coordinator.fork(own, "pay")
-    for run_id in (first, second, own, of_own):
-        assert (await coordinator.resume(run_id)).success
-    assert [len(list(same)) for _, same in itertools.groupby(setup.keys)] == [3, 2]
+    keys += [(await coordinator.resume(it)).output for it in (first, second, of_own, own)]
+    assert [len(list(same)) for _, same in itertools.groupby(keys)] == [3, 2]
 
 
 async def test_fork_keeps_commits_made_after_manual_retry() -> None:

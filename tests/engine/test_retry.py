@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -35,7 +36,7 @@ class Invoices:
     """A pipeline that pays and then books an invoice. Booking fails until `repaired` is set."""
 
     def __init__(self, **options: Any) -> None:
-        self.keys: dict[str, list[str]] = {"pay": [], "book": []}
+        self.calls: Counter[str] = Counter()
         self.repaired = False
         self.store = InMemoryCheckpointStore()
         self.events: list[Any] = []
@@ -51,19 +52,19 @@ class Invoices:
         )
 
     def work(self, ctx: StepContext) -> str:
-        self.keys[ctx.step_name].append(ctx.idempotency_key)
+        self.calls[ctx.step_name] += 1
         ctx.spend(tokens=10)
         if ctx.step_name == "book" and not self.repaired:
             raise ValueError("unknown account")
         return f"{ctx.step_name} is done"
 
 
-async def test_retry_continues_at_failed_step_with_same_idempotency_keys() -> None:
+async def test_retry_continues_at_failed_step() -> None:
     setup = Invoices()
     coordinator = setup.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     again = await coordinator.retry("r", by="ann")
-    assert (again.status, again.error_kind, len(setup.keys["book"])) == (
+    assert (again.status, again.error_kind, setup.calls["book"]) == (
         "failed",
         "MaxRetriesExceeded",
         4,
@@ -71,14 +72,10 @@ async def test_retry_continues_at_failed_step_with_same_idempotency_keys() -> No
     setup.repaired = True
     result = await setup.coordinator().retry("r")  # from another process
     assert (result.output, result.task_id) == ("book is done", "r")
-    assert (len(setup.keys["pay"]), len(setup.keys["book"]), len(set(setup.keys["book"]))) == (
-        1,
-        5,
-        1,
-    )
+    assert setup.calls == {"pay": 1, "book": 5}
     repeated, stored = await coordinator.run(Task("t", id="r")), await coordinator.result("r")
     assert repeated.output == stored.output == "book is done"
-    assert len(setup.keys["book"]) == 5  # submitting the same id runs nothing again
+    assert setup.calls["book"] == 5  # submitting the same id runs nothing again
     told = [event.type async for event in coordinator.events("r")]
     assert told.count(EventType.RUN_REOPENED) == 2
     assert told[-1] is EventType.RUN_SUCCESS
@@ -94,7 +91,6 @@ async def test_retry_raises_for_run_that_has_not_failed() -> None:
         return "waited"
 
     coordinator = setup.coordinator(Step("ask", setup.work, approve_before=True))
-    setup.keys["ask"] = []
     await coordinator.run(Task("t", id="waits"))
     with pytest.raises(
         AgentRaftError, match="is waiting for approval:ask before it runs. Resume it instead"
@@ -130,7 +126,6 @@ async def test_retry_counts_earlier_spending_against_new_budget() -> None:
     setup = Invoices(budget=Budget(tokens=25, attempts=20, reserve=Cost(10)), max_retries=9)
     setup.repaired = True
     coordinator = setup.coordinator(*(Step(name, setup.work) for name in ("file", "mail")))
-    setup.keys |= {"file": [], "mail": []}
     first = await coordinator.run(Task("t", id="r"))
     assert (first.error_kind, first.verified_count) == ("BudgetExhausted", 2)
     assert (await coordinator.retry("r")).error_kind == "BudgetExhausted"

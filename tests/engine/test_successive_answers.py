@@ -79,17 +79,16 @@ async def test_result_that_a_child_has_taken_over_is_offered_to_its_successor(na
     assert (result.output, bank.paid) == ("R-1", [0])
 
 
-@pytest.mark.parametrize("route", ["declared", "key"])
-async def test_fork_that_names_an_undone_effect_is_safe_to_repeat(route: str) -> None:
+async def test_fork_that_names_an_undone_effect_is_safe_to_repeat() -> None:
     bank = Bank()
-    async with coordinator_for(bank.step(route, 5)) as coordinator:
+    async with coordinator_for(bank.step("declared", 5)) as coordinator:
         await coordinator.run(TASK)
         for _ in range(2):
             await coordinator.fork("r", "pay", new_id="fork", undone=["pay"])
             assert (await coordinator.resume("fork")).output == "R-2"
 
 
-async def test_rollback_asks_about_a_key_of_a_step_that_has_yet_to_run_again() -> None:
+async def test_rollback_asks_about_an_effect_of_a_step_that_has_yet_to_run_again() -> None:
     bank = Bank()
 
     def audit(ctx: StepContext) -> str:
@@ -97,7 +96,7 @@ async def test_rollback_asks_about_a_key_of_a_step_that_has_yet_to_run_again() -
             blame_misreading(ctx)
         return "audited"
 
-    async with coordinator_for(read, audit, bank.step("key")) as coordinator:
+    async with coordinator_for(read, audit, bank.step("keyed")) as coordinator:
         await coordinator.run(TASK)
         await coordinator.resume(fork := await coordinator.fork("r", "audit"))
         bank.payments.clear()

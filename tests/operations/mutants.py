@@ -13,12 +13,11 @@ from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol import blame, stopping
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
-from agentraft_ray._protocol.records import RolledBack
-from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.accounting import Accounting
+from agentraft_ray._worker.effects.catalog import EffectCatalog
 from agentraft_ray._worker.effects.child_call import ChildCall
 from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.entity_lease import EntityLease
@@ -467,15 +466,11 @@ def in_rollback(rule: str, bug: Bug, payer: Payer, *operations: Sequence, **shap
     return Mutant(rule, bug, sequence, "rollbacks")
 
 
-def changes_keys(persist: Any) -> Any:
-    return lambda run, record: persist(
-        run, replace(record, keeps_keys=False) if isinstance(record, RolledBack) else record
-    )
-
-
 BUGS |= {
-    "rollback_changes_the_key": in_rollback(
-        "twice", planted((Run, "persist", changes_keys)), Payer("step key", kind="fee")
+    "undone_effect_keeps_its_key": in_rollback(
+        "bank",
+        planted((EffectCatalog, "key_of", always("key"))),
+        Payer("reads key"),
     ),
     "blame_stops_no_attempt": in_rollback(
         "stopped",

@@ -17,7 +17,6 @@ from agentraft_ray._protocol.effect_questions import (
     MAX_LISTED_EFFECTS,
     differing,
     earlier_effect_question,
-    removed_key_question,
     unknown_effect_question,
 )
 from agentraft_ray._protocol.messages import FindEffect, KnownEffect
@@ -170,18 +169,6 @@ class Accounting:
             for known in await self._unaccounted():
                 await history.waive(known)
 
-    async def begin(self, removed_keys: Sequence[int]) -> None:
-        """Ask about the keys of removed steps, before a renamed step can act with another key."""
-        catalog = self._catalog
-        while keys := [
-            listed(key)
-            for key in await catalog.keys(removed_keys)
-            if not catalog.answers_about(key.ref)
-        ]:
-            about = (b"removed", *(key.ref.id.encode() for key in keys))
-            await self._execution.ask_or_fail(self._scope, about, removed_key_question(keys))
-            await self._history.refresh()
-
     async def finish(self) -> None:
         """Ask about the effects that a step has returned without, and give them up.
 
@@ -220,7 +207,6 @@ class Accounting:
         ]
         if (call := self._call) is not None and not call.is_child:
             found += await self.similar(call) + await self._renamed(call)
-            found += await self._doubtful_keys()
         if not found:
             return []
         subject = ("continue", call.id, call.content) if call else ("continue", b"", b"")
@@ -305,25 +291,6 @@ class Accounting:
         )
         return not (is_seen and is_plain)
 
-    async def _doubtful_keys(self) -> list[StartedEffect]:
-        """Return the step's key if one of its undone effects may have used it without a trace."""
-        catalog = self._catalog
-        step = self._execution.host.ctx.step_name
-        undone_at = [
-            decision.at
-            for decision in (catalog.decided.decisions if catalog.undone else ())
-            if (answer := decision.effect)
-            and (answer.kind, answer.effect.lineage) == ("undone", catalog.lineage)
-            and answer.effect.step == step
-        ]
-        return [
-            key
-            for key in (await catalog.keys() if undone_at else ())
-            if key.ref.step == step
-            and key.record.at < max(undone_at)
-            and not (key.within or catalog.answers_about(key.ref))
-        ]
-
     # --- the questions ---
 
     async def _ask(self) -> bool:
@@ -361,16 +328,16 @@ class Accounting:
         return min(alike, key=lambda effect: len(differing(listed(effect).call, shown)))
 
     async def _parts(self) -> list[StartedEffect]:
-        """Return the effects and keys that may be part of an earlier effect."""
+        """Return the effects that may be part of an earlier effect."""
         history = self._history
         catalog = self._catalog
-        found = await catalog.keys()
+        found: list[StartedEffect] = []
         for known in list(history.known.values()):
             if known.outer or (known.is_child and not history.has_requested(known.id)):
                 found += await catalog.effects_of(known)
         if history.follows_dropped:
             found += await catalog.dropped()
-        return [effect for effect in found if effect.may_be_nested]
+        return [effect for effect in found if effect.within]
 
     async def _stop_dropped_children(self) -> None:
         """Stop the children that no step waits for, so that the list of their effects is final."""

@@ -8,6 +8,7 @@ from functools import partial
 
 from agentraft_ray._protocol.messages import EffectDecisions, KnownEffect
 from agentraft_ray._protocol.records import EffectAnswer, EffectRef, HumanDecision
+from agentraft_ray._util.identity import effect_key
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray.checkpoint._log.listed_effects import dropped_effects
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -49,6 +50,10 @@ class EffectCatalog:
             if answer.kind == "undone" and answer.effect.lineage == self.lineage:
                 self.undone.add(answer.effect.key)
 
+    def key_of(self, effect_id: bytes) -> str:
+        """Return the idempotency key of one of the lineage's effects. Thread-safe."""
+        return effect_key(self.lineage, effect_id)
+
     def answers_about(self, effect: EffectRef) -> Sequence[EffectAnswer]:
         """Return the answers about an earlier effect."""
         return self._answers.get(effect.id, ())
@@ -74,13 +79,8 @@ class EffectCatalog:
         }
 
     async def effects_of(self, known: KnownEffect) -> list[StartedEffect]:
-        """Return an effect, or the effects and used keys of a child run."""
+        """Return an effect, or the effects of a child run."""
         return self._answered(await self._at(known.position))
-
-    async def keys(self, positions: Sequence[int] = ()) -> list[StartedEffect]:
-        """Return the idempotency keys that the run's steps have used, or those at `positions`."""
-        positions = positions or self.decided.keys
-        return self._answered([key for at in positions for key in await self._at(at)])
 
     async def dropped(self) -> list[StartedEffect]:
         """Return the effects that the ancestors of this child run may have given up."""

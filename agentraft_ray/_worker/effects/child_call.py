@@ -506,7 +506,7 @@ class ChildCall(StepCall):
             score=result.totals.score,
             extra=replace(result.totals.extra, seconds=0.0),
         )
-        has_acted = bool(result.effects) or result.totals.has_used_keys
+        has_acted = bool(result.effects) or result.totals.has_acting_children
         self._refer_to(
             self.spec.name, self.details.child if self.details else None, has_acted=has_acted
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from typing import Any
 
 from agentraft_ray._protocol.records import Question
 from agentraft_ray._values.codec import encode_output
@@ -14,33 +15,57 @@ from agentraft_ray.errors import AgentRaftError, OutputMismatch
 
 __all__ = ["ask_for_result"]
 
+_ADVICE_WITHOUT_TYPE = (
+    " The function has no return type, so enter text or JSON, or null if it returns nothing."
+)
+
 
 async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
-    """Return the encoded result that a human enters, or None if the declared type allows it."""
+    """Return the encoded result that a human enters, or None if the declared type allows it.
+
+    `Any` is also the type of a missing annotation, so it does not count as allowing None.
+    """
     declared = call.spec.output_type
-    if declared is None or _allows_none(declared):
+    assert declared is not None
+    is_typed = declared.annotation is not Any
+    if is_typed and _allows_none(declared):
         return encode_output(None)
+    text = (
+        f"The effect {call.spec.name!r} has happened, but its result was lost. What did the "
+        "service return? Enter the result from its records, such as the reference of a payment."
+    )
     form = None
-    with contextlib.suppress(TypeError):  # A type that has no form is entered as JSON.
-        form = AnswerForm(declared.annotation)
+    if is_typed:
+        with contextlib.suppress(TypeError):  # A type that has no form is entered as JSON.
+            form = AnswerForm(declared.annotation)
+        question = Question(text, form=form.schema if form else "{}", cause="unknown_effect")
+    else:
+        question = Question(text + _ADVICE_WITHOUT_TYPE, cause="unknown_effect")
 
     def encoded(answer: str) -> bytes:
         if not answer.strip():
             raise ValueError("the result must not be empty")
         try:
+            if not is_typed:
+                return declared.encode(_json_or_text(answer))
             if form is None:
                 return declared.encode(declared.validate(json.loads(answer), "The result", "new"))
             return declared.encode(form.read(answer))
         except AgentRaftError as error:
             raise ValueError(str(error)) from error
 
-    question = Question(
-        f"The effect {call.spec.name!r} has happened, but its result was lost. What did the "
-        "service return? Enter the result from its records, such as the reference of a payment.",
-        form=form.schema if form else "{}",
-        cause="unknown_effect",
-    )
     return await call.execution.valid_answer(call.scope, question_id, question, encoded)
+
+
+def _json_or_text(answer: str) -> Any:
+    """Parse an answer. A number stays text unless it reads the same, because 12E4 may be an id."""
+    try:
+        value = json.loads(answer)
+    except ValueError:
+        return answer
+    if isinstance(value, float) and repr(value) != answer.strip():
+        return answer
+    return value
 
 
 def _allows_none(declared: OutputType) -> bool:

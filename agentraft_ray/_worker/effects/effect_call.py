@@ -28,7 +28,7 @@ from agentraft_ray._protocol.records import (
     GuardCheck,
     abbreviated,
 )
-from agentraft_ray._util.identity import digest_of_parts, idempotency_key
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
@@ -218,8 +218,8 @@ class EffectCall(StepCall):
         self.id = effect_id
         effect = self._effect
         self._lease.identify(effect_id)
-        if effect.is_keyed and effect_id != effect.key:
-            key = idempotency_key(self._history.catalog.lineage, f"effect {effect_id.hex()}", 1)
+        if effect.is_keyed:
+            key = self._history.catalog.key_of(effect_id)
             fn = partial(self.spec.fn, idempotency_key=key)
             self.spec = dataclasses.replace(self.spec, fn=fn)
             if "idempotency_key" in effect.arguments:

@@ -28,8 +28,7 @@ async def is_kept(logs: RunLogs, run_id: str, rerun: Rerun) -> bool:
     except (RunNotFound, RunExpired):
         return False
     if (
-        state.key_reads
-        or any(it.has_acted and (it.is_over or not it.is_child) for it in state.effects.values())
+        any(it.has_acted and (it.is_over or not it.is_child) for it in state.effects.values())
         or await _has_human_value(logs, state, records)
         or (rerun is Rerun.PLAIN_CODE and _has_called_model(state, records))
     ):

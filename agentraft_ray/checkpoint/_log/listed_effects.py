@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any
 
 from agentraft_ray._protocol.records import EffectAnswer, ListedCall, ListedEffect, abbreviated
 from agentraft_ray._protocol.state import RunState
@@ -27,20 +27,13 @@ def shown_arguments(arguments: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def _is_inside(inner: StartedEffect, outer: StartedEffect) -> bool:
-    """Return True if an effect is part of another, or is a key that the other has received."""
-    if outer.ref.id in inner.within:
-        return True
-    return inner.is_key and inner.action.result in readable(dict(outer.action.arguments))
-
-
 def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[StartedEffect]:
-    candidates = [it for it in effects if it.may_be_nested]
+    candidates = [it for it in effects if it.within]
     found = {outer.ref.id: outer}
     while new := {
         inner.ref.id: inner
         for inner in candidates
-        if inner.ref.id not in found and any(_is_inside(inner, it) for it in found.values())
+        if inner.ref.id not in found and not found.keys().isdisjoint(inner.within)
     }:
         found |= new
     return list(found.values())[1:]
@@ -48,8 +41,8 @@ def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[Start
 
 def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
     """Return the effects that stand, except the parts of an effect that has happened."""
-    performed = [it for it in effects if it.action.status == "succeeded" and not it.is_key]
-    nested = [it for it in effects if it.may_be_nested]
+    performed = [it for it in effects if it.action.status == "succeeded"]
+    nested = [it for it in effects if it.within]
     parts = {part.ref.id for outer in performed for part in _parts(outer, nested)}
     return list({it.ref.id: it for it in effects if it.stands and it.ref.id not in parts}.values())
 
@@ -57,11 +50,10 @@ def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
 def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> ListedEffect:
     """Return an effect as a question lists it. `others` includes the effects inside it."""
     action = effect.action
-    kind: Literal["effect", "key", "child"] = "key" if effect.is_key else "effect"
     result = "" if action.result is None else readable(action.result)
     return ListedEffect(
         ref=effect.ref,
-        kind="child" if action.kind == "child_run" else kind,
+        kind="child" if action.kind == "child_run" else "effect",
         call=ListedCall(action.name, shown_arguments(action.arguments)),
         result=abbreviated(result, _MAX_VALUE_CHARS),
         is_unknown=action.status == "unknown",
@@ -74,7 +66,7 @@ async def read_listed(
 ) -> tuple[ListedEffect, ...]:
     """Return a run's effects that stand. See `CallReader.started` for `ids`."""
     effects = await CallReader(logs.store, logs.cipher, state.run_id).started(state, ids)
-    nested = [it for it in effects if it.may_be_nested]
+    nested = [it for it in effects if it.within]
     return tuple(listed(effect, nested) for effect in outermost(effects))
 
 

@@ -176,8 +176,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     Args:
         logs: The store and its cipher.
         run_id: The run.
-        effects: The `Action.id` or the unique name of each effect. The name of a step stands for
-            its actions with `ctx.idempotency_key`.
+        effects: The `Action.id` or the unique name of each effect.
         by: The name to record in the log.
 
     Raises:
@@ -192,7 +191,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
         reversed_names = {it.action.name for it in started if it.action.status == "undone"}
         for effect in listed:  # A repeated command must not mark the replacement too.
             name = effect.call.name
-            if effect.kind == "effect" and name in given and name in reversed_names:
+            if name in given and name in reversed_names:
                 raise InvalidConfig(
                     f"run {run_id}: an effect named {name!r} is already undone. If you have also "
                     "reversed another effect with that name, pass its id from `agentraft show`."

@@ -161,7 +161,7 @@ def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) ->
 
 
 class StartedEffect(NamedTuple):
-    """An effect, the use of an idempotency key, or a child run, with its latest record.
+    """An effect or a child run, with its latest record.
 
     Attributes:
         within: The `EffectRef.id` of the effects directly around it or around its runs.
@@ -179,9 +179,7 @@ class StartedEffect(NamedTuple):
         """Return the effect in a record that includes its blobs."""
         place: dict[str, Any] = {"run_id": ref.run_id, "step": ref.step}
         status: CallStatus = "succeeded" if record.is_performed else "unknown"
-        if record.stage == "keyed":
-            action = Action(kind="effect", name=ref.step, result=record.name, **place)
-        elif record.kind == "run":
+        if record.kind == "run":
             action = Action(kind="child_run", name=record.name, status="unknown", **place)
         elif record.details is None:  # An adapter has hidden the call.
             action = Action(kind="effect", name=record.name, status=status, **place)
@@ -189,15 +187,6 @@ class StartedEffect(NamedTuple):
             action = _action(record, ref.run_id, ref.step, status)
         within = (replace(ref, key=record.outer).id,) if record.outer else ()
         return cls(dataclasses.replace(action, id=ref.id), ref, record, within)
-
-    @property
-    def is_key(self) -> bool:
-        return self.record.stage == "keyed"
-
-    @property
-    def may_be_nested(self) -> bool:
-        """Whether another effect may contain this effect, or may have received this key."""
-        return bool(self.within) or self.is_key
 
     @property
     def stands(self) -> bool:
@@ -296,7 +285,7 @@ class _OwnActions(NamedTuple):
     Attributes:
         head: The hash of the log.
         unperformed: The blocked calls, and the executions of effects that did not happen.
-        started: The other effects, the keys, and the child runs that may have actions.
+        started: The other effects, and the child runs that may have actions.
         answers: The answers about these effects and those of other runs.
     """
 
@@ -351,9 +340,9 @@ class CallReader:
     async def started(
         self, state: RunState, ids: Collection[bytes] | None = None
     ) -> list[StartedEffect]:
-        """Return the effects and used keys of the run and its descendants.
+        """Return the effects of the run and its descendants.
 
-        `ids` selects among the run's own effects, keys and child runs. A child run stands for its
+        `ids` selects among the run's own effects and child runs. A child run stands for its
         effects if its log has expired.
         """
         own = await self._own_actions(state)

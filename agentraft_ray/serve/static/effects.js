@@ -19,23 +19,21 @@ export function effectsSoFar({ effects, effects_total: total }) {
 }
 
 function nameOf({ kind, name }) {
-  return { key: `Any action of step ${name}`, child: `The unknown actions of ${name}` }[kind] ?? name;
+  return kind === "child" ? `The unknown actions of ${name}` : name;
 }
-
-const resultLabel = ({ kind }) => (kind === "key" ? "Idempotency key" : "Result");
 
 // An earlier effect beside the new call, with one row for each argument.
 function comparison(effect, call) {
   const cell = (text) => h("td", {}, text ? valueBox(text) : h("span", { class: "dim" }, "none"));
   const row = (label, earlier, now, differs) => h("tr", { class: differs ? "differs" : null },
     h("th", { scope: "row" }, label, differs && h("span", { class: "badge" }, "differs")), cell(earlier), call && cell(now));
-  const headings = [effect.is_unknown || effect.kind !== "effect" ? "May have been done" : "Already done", call && "Requested now"];
+  const headings = [effect.is_unknown ? "May have been done" : "Already done", call && "Requested now"];
   return h("table", { class: "comparison" },
     h("thead", {}, h("tr", {}, h("td", {}), headings.map((text) => text && h("th", { scope: "col" }, text)))),
     h("tbody", {},
       row("Action", nameOf(effect), call?.name, false),
       Object.keys({ ...effect.arguments, ...call?.arguments }).map((name) => row(labelOf(name), effect.arguments[name], call?.arguments[name], effect.differing.includes(name))),
-      effect.result && row(resultLabel(effect), effect.result, "", false)));
+      effect.result && row("Result", effect.result, "", false)));
 }
 
 // The effects of a question. If there are several, the reviewer selects those that an answer is about.

@@ -10,13 +10,11 @@ FEE = 5
 
 
 class Payment(NamedTuple):
-    """One transfer. `step` is set if the key is that step's `ctx.idempotency_key`."""
+    """One transfer."""
 
     receipt: str
     item: str
     amount: int
-    key: str
-    step: str
 
 
 class Account:
@@ -26,11 +24,11 @@ class Account:
         self.payments: list[Payment] = []
         self._receipts: dict[object, str] = {}
 
-    def pay(self, item: str, amount: int, key: str, step: str) -> str:
+    def pay(self, item: str, amount: int, key: str) -> str:
         if key in self._receipts:
             return self._receipts[key]
         receipt = self._receipts[key or object()] = f"R-{len(self._receipts) + 1}"
-        self.payments.append(Payment(receipt, item, amount, key, step))
+        self.payments.append(Payment(receipt, item, amount))
         return receipt
 
     def reverse(self, payments: Iterable[Payment]) -> None:

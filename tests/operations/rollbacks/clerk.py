@@ -62,10 +62,10 @@ class Clerk:
             self._invoice.total, self._invoice.misreadings = self._invoice.readings[-1], []
             return _answer(wait, "no")
         effects = [it for it in wait.effects if not it.is_unknown]
+        if habit == "reverses late":
+            return _answer(wait, "yes")
         if habit != "reverses all":
             effects = [it for it in effects if self._is_wrong(it)]
-        if habit == "reverses late":  # No later question notices a new amount under an old key.
-            effects = [it for it in effects if it.kind == "key"]
         return self._undo(wait, effects) if effects else _answer(wait, "yes")
 
     def _about_earlier_effects(self, wait: WaitView, habit: str) -> Decision:
@@ -80,8 +80,7 @@ class Clerk:
         for effect in repeated:
             if effect.arguments["amount"] == call.arguments["amount"]:
                 return _answer(wait, "same", [effect])
-        # A new child has new keys, so it would repeat even a right payment with a key.
-        wrong = repeated or [it for it in wait.effects if self._is_wrong(it) or it.kind == "key"]
+        wrong = repeated or [it for it in wait.effects if self._is_wrong(it)]
         return self._undo(wait, wrong) if wrong else _answer(wait, "continue")
 
     def _undo(self, wait: WaitView, effects: Sequence[EarlierEffectView]) -> Decision:
@@ -93,8 +92,6 @@ class Clerk:
 
     def _payments(self, effect: EarlierEffectView) -> list[Payment]:
         payments = self._account.payments
-        if effect.kind == "key":
-            return [it for it in payments if it.key.startswith(effect.result)]
         call = effect.arguments["item"], int(effect.arguments["amount"])
         found = [
             payment

@@ -99,7 +99,7 @@ class Payables:
     async def asks_about_rollback(self) -> bool:
         return any(map(is_about_rollback, (await self.client.view(self.run_id)).waits))
 
-    async def pay(self, process: Process, item: str, amount: int, key: str, step: str = "") -> str:
+    async def pay(self, process: Process, item: str, amount: int, key: str) -> str:
         is_blamed = await self.asks_about_rollback()
         await process.reach("before paying")
         if is_blamed:
@@ -109,7 +109,8 @@ class Payables:
         if item.startswith("goods") and amount != self.invoice.readings[-1]:
             self.stopped.append(f"{item} was paid with the removed reading {amount}")
         await process.reach("lost request")
-        receipt, self._has_paid = self.account.pay(item, amount, key, step), True
+        receipt = self.account.pay(item, amount, key)
+        self._has_paid = True
         self.counts["outcome", "payment"] += 1
         if self.program.audits_early:  # The blame may find this effect in flight.
             await asyncio.sleep(0.004)
@@ -186,16 +187,13 @@ class Payables:
     def reverse(self, pick: int | None) -> list[str]:
         """Reverse one payment of the ended run, and return the argument for `undone=`."""
         ids = {it.result: it.id for it in self.result.effects if it.status == "succeeded"}
-        payments = [it for it in self.account.payments if it.step or it.receipt in ids]
+        payments = [it for it in self.account.payments if it.receipt in ids]
         if pick is None or not payments:
             return []
         self.features.add("undone= in a retry or fork")
         payment = payments[pick % len(payments)]
-        if payment.step:
-            self.account.reverse(it for it in payments if it.step == payment.step)
-        else:
-            self.account.reverse([payment])
-        return [payment.step or ids[payment.receipt]]
+        self.account.reverse([payment])
+        return [ids[payment.receipt]]
 
     async def retry(
         self, reverses: int | None = None, fresh: bool = False, trouble: Trouble = CALM
@@ -205,10 +203,6 @@ class Payables:
         await self.advance(trouble)
 
     async def fork(self, step: str, undone: list[str]) -> None:
-        if step == "read" and self.is_misread:  # A fork does not ask about the steps' keys.
-            keyed = [it for it in self.account.payments if it.step]
-            self.account.reverse(keyed)
-            undone = undone + sorted({it.step for it in keyed})
         discard = "decisions" if step == "audit" else ()  # The approval was for another invoice.
         try:
             async with self.process() as coordinator:

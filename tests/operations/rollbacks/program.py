@@ -23,7 +23,7 @@ from tests.operations.rollbacks.account import FEE
 if TYPE_CHECKING:
     from tests.operations.rollbacks.machine import Payables
 
-ROUTES = ("declared", "repeatable", "once", "once with key", "step key")
+ROUTES = ("declared", "repeatable", "once", "once with key", "reads key")
 # The names of "renamed children" change after the first misreading, and then stay.
 PLACES = (
     "step",
@@ -162,13 +162,10 @@ class Application:
         async def transfer(ctx: StepContext) -> list[str]:
             return await pay_lines(ctx, dict(ctx.task.inputs))
 
-        def child(line: int = 0) -> Step:
-            # `undone=` selects a key by the name of its step, which must be unique.
-            name = f"transfer_{number}_{line if payer.route == 'step key' else 0}"
-            return Step(name, transfer, approve_before=payer.needs_approval)
+        child = Step(f"transfer_{number}", transfer, approve_before=payer.needs_approval)
 
         async def forward(ctx: StepContext) -> list[str]:
-            return await ctx.run(child(), dict(ctx.task.inputs))
+            return await ctx.run(child, dict(ctx.task.inputs))
 
         async def pay(ctx: StepContext) -> list[str]:
             total = ctx.outputs["read"]
@@ -182,14 +179,14 @@ class Application:
             if payer.place == "step":
                 return await pay_lines(ctx, order)
             if payer.place == "only child":
-                return await ctx.run(child(), order)
+                return await ctx.run(child, order)
             if payer.place == "grandchild":
                 return await ctx.run(Step("forward", forward), order)
             receipts = []
-            for line, item in enumerate(items):
+            for item in items:
                 names = {"named children": item, "renamed children": f"{item} {total > 500}"}
                 receipts += await ctx.run(
-                    child(line), order | {"items": [item]}, name=names.get(payer.place)
+                    child, order | {"items": [item]}, name=names.get(payer.place)
                 )
             return receipts
 
@@ -223,9 +220,12 @@ class Application:
         arguments = item, order["amount"], order["memo"]
         if route in self._effects:
             return await self._effects[route](*arguments)
-        if route == "step key":
-            key = f"{ctx.idempotency_key} {item}"
-            return await self._world.pay(self._process, item, order["amount"], key, ctx.step_name)
+        if route == "reads key":
+
+            async def transfer(item: str, amount: int, memo: str) -> str:
+                return await self._transfer(item, amount, memo, ctx.idempotency_key)
+
+            return await ctx.once(item, transfer, *arguments)
         return await ctx.once(item, self._transfer, *arguments, keyed=route == "once with key")
 
     async def _transfer(self, item: str, amount: int, memo: str, idempotency_key: str = "") -> str:

@@ -26,8 +26,9 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
-from agentraft_ray._worker import step_journal, step_runner
+from agentraft_ray._worker import step_runner
 from agentraft_ray._worker.child_runs import ChildRuns
+from agentraft_ray._worker.effects import catalog
 from agentraft_ray._worker.effects import effect_call as effects
 from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.gate import Gate
@@ -142,9 +143,9 @@ def awaits_the_end_of_the_child(run: Any) -> Any:
 # --- effects ---
 
 
-def changes_the_key(idempotency_key: Any) -> Any:
+def changes_the_key(effect_key: Any) -> Any:
     numbers = count()
-    return lambda run, name, _: idempotency_key(run, name, next(numbers))
+    return lambda lineage, effect_id: effect_key(f"{lineage} {next(numbers)}", effect_id)
 
 
 # --- guards ---
@@ -279,7 +280,7 @@ BUGS: dict[str, Bug] = {
         (effects, "declares_not_performed", always(False)), (effects, "was_refused", always(False))
     ),
     "repeat_receives_the_receipt": planted((effects.EffectCall, "_is_own", always(True))),
-    "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
+    "keyed_effect_changes_its_key": planted((catalog, "effect_key", changes_the_key)),
     "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),
     "failed_rule_passes": planted((Guard, "check", passes_after("error"))),
     "abstention_passes": planted((Guard, "check", passes_after("abstain"))),

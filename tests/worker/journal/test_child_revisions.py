@@ -123,7 +123,7 @@ async def test_hint_reaches_only_child_and_children_given_it(
     pages, check = Pages(), positive() if is_own_check else None
     result = await run(mapping(pages.step(), count, hints=hints, verifier=check), total("read"))
     assert (result.success, pages.hinted) == (bool(hinted), hinted)
-    assert len({ctx.idempotency_key for ctx in pages.calls}) == count
+    assert len({ctx.keys_of or ctx.run_id for ctx in pages.calls}) == count
 
 
 @pytest.mark.parametrize(("blame", "right_from"), [("read", 1), ("read/1", 1), ("read/1", 9)])
