@@ -7,7 +7,7 @@ when it is forked or retried. See decision record 0125.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from typing import Literal
 
 import msgspec
@@ -74,6 +74,15 @@ class Decisions(msgspec.Struct, gc=False):
     def child_answers(self, step: int) -> list[HumanDecision]:
         """Return the `answers` that may come from the step's earlier child runs."""
         return [item for item in self.answers(step) if item.kind == "answer" and not item.inputs]
+
+    def lapse(self, used: Callable[[EffectRef], bool]) -> None:
+        """Set `EffectAnswer.is_lapsed` for the effects that are in use."""
+        for decisions in self.by_step.values():
+            for index, item in enumerate(decisions):
+                answer = item.effect
+                if answer and answer.kind == "continue" and used(answer.effect):
+                    lapsed = msgspec.structs.replace(answer, is_lapsed=True)
+                    decisions[index] = msgspec.structs.replace(item, effect=lapsed)
 
     def withdraw(self, step: int, decision_id: str) -> None:
         """Discard one decision."""

@@ -492,6 +492,7 @@ class StepJournal:
             replay=self.replay,
             is_spared=blame is not None and blame.child not in self._siblings.ended,
         )
+        self._siblings.claim_name(info, scope)
         self._siblings.keys.add(wanted.key)
         kind = functools.partial(
             ChildCall, child=wanted, history=self.history, gate=self.gate, siblings=self._siblings

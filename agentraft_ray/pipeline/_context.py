@@ -493,7 +493,8 @@ class StepContext(BaseContext):
             inputs: The child's inputs. Pass a `Task` to give the child a goal of its own.
             name: The name with which a check blames this child, as in ``blame="read/3"``. Defaults
                 to the name of `child`. If the step runs again, the child replaces the earlier child
-                with this name, even if its inputs have changed.
+                with this name, even if its inputs have changed. A second call with the same name
+                in one execution ends the step.
             hint: Feedback for the child's last step, usually `ctx.hint`. A finished child runs
                 again with it if it has a retry or stage left, no effect and no human's value. An
                 only child receives the step's feedback by default.

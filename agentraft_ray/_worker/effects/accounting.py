@@ -27,7 +27,12 @@ from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.scopes import Scope
-from agentraft_ray.checkpoint._log.listed_effects import listed, outermost, shown_arguments
+from agentraft_ray.checkpoint._log.listed_effects import (
+    abandoned_effects,
+    listed,
+    outermost,
+    shown_arguments,
+)
 from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.checkpoint._log.traces import StartedEffect
 
@@ -205,19 +210,41 @@ class Accounting:
             if not known.may_be_skipped
             for effect in effects
         ]
-        if (call := self._call) is not None and not call.is_child:
+        if (call := self._call) is None:
+            found += await self._abandoned()
+        elif not call.is_child:
             found += await self.similar(call) + await self._renamed(call)
-        if not found:
-            return []
-        subject = ("continue", call.id, call.content) if call else ("continue", b"", b"")
-        return [
-            effect
-            for effect in {it.ref.id: it for it in found}.values()
-            if all(
-                (it.kind, it.call, it.content) != subject
-                for it in self._catalog.answers_about(effect.ref)
-            )
+        return [it for it in {it.ref.id: it for it in found}.values() if not self._is_kept(it)]
+
+    def _is_kept(self, effect: StartedEffect) -> bool:
+        """Return True if a human has let an effect stand beside this call, or beside an output."""
+        call = self._call
+        subject = (call.id, call.content) if call else (b"", b"")
+        for answer in reversed(self._catalog.answers_about(effect.ref)):
+            if answer.kind == "continue" and (answer.call, answer.content) == subject:
+                return True
+            if answer.kind == "same" and call is None:  # The effect has been in use again since.
+                break
+        return False
+
+    async def _abandoned(self) -> list[StartedEffect]:
+        """Return the effects that one child has left to another, which has since given them up."""
+        history = self._history
+        passed_on = [
+            answer.effect
+            for decision in self._catalog.decided.decisions
+            if (answer := decision.effect) and answer.kind == "same" and answer.effect.via
+            if answer.call in history.known or answer.effect.via[0] in history.known
         ]
+        if not passed_on:
+            return []
+        read = partial(
+            abandoned_effects,
+            run_id=self._execution.host.ctx.run_id,
+            passed_on=passed_on,
+            dropped={it for it in history.known if not history.has_requested(it)},
+        )
+        return [it for it in await self._execution.use_logs(read) if it.stands]
 
     async def similar(self, call: NewCall) -> list[StartedEffect]:
         """Return the effects that the call may repeat, even if they are accounted for."""
@@ -235,12 +262,7 @@ class Accounting:
                 and self._may_repeat(call, known, effect)
             ]
         if history.follows_dropped:
-            found += [
-                effect
-                for effect in await catalog.dropped()
-                if effect.stands
-                and (call.equals(effect) or (call.resembles(effect) and effect.action.is_kept))
-            ]
+            found += [it for it in await catalog.dropped() if it.stands and call.resembles(it)]
         return found
 
     async def _renamed(self, call: NewCall) -> list[StartedEffect]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any
 
-from agentraft_ray._protocol.records import EffectAnswer, ListedCall, ListedEffect, abbreviated
+from agentraft_ray._protocol.records import EffectRef, ListedCall, ListedEffect, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.readable import readable
@@ -15,7 +14,14 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["dropped_effects", "listed", "outermost", "read_listed", "shown_arguments"]
+__all__ = [
+    "abandoned_effects",
+    "dropped_effects",
+    "listed",
+    "outermost",
+    "read_listed",
+    "shown_arguments",
+]
 
 _MAX_VALUE_CHARS = 2_000
 
@@ -70,30 +76,42 @@ async def read_listed(
     return tuple(listed(effect, nested) for effect in outermost(effects))
 
 
-def _taken_by_others(state: RunState, lineages: Iterable[str]) -> set[str]:
-    """Return the effects that "same" has given to a present call, except to these child runs."""
-    ignored = state.released_effects() | set(map(child_record_id, lineages))
-    return {
-        answer.effect.id
-        for answer in state.decisions.effect_answers
-        if answer.kind == "same"
-        and answer.call not in ignored
-        and (answer.call in state.holders or state.receivers.get(answer.call))
-    }
+async def _received(logs: RunLogs, state: RunState, ignored: Container[bytes] = ()) -> set[str]:
+    """Return the effects that "same" has given to the present work of a run or its descendants.
 
-
-def _kept_if_answered(effect: StartedEffect, answers: Iterable[EffectAnswer]) -> StartedEffect:
-    """Mark a released effect as kept if a human has let it stand, or has passed its result on.
-
-    `CallReader` regards an effect as in use after any "same". However, the call that has received
-    a released effect is gone or runs again, so a similar call may be its successor.
+    `ignored` has the ids of the run's calls and children that do not count.
     """
-    for answer in answers:
-        is_passed_on = answer.kind == "same" and answer.call not in effect.ref.via
-        is_left = answer.kind == "continue" and not effect.is_held
-        if (is_passed_on or is_left) and answer.effect.id == effect.ref.id:
-            return effect._replace(action=dataclasses.replace(effect.action, is_kept=True))
-    return effect
+    given: dict[bytes, set[str]] = {}
+    for answer in state.decisions.effect_answers:
+        if answer.kind == "same" and answer.call not in ignored:
+            given.setdefault(answer.call, set()).add(answer.effect.id)
+    found = set[str]()
+    for call, effects in given.items():
+        if call not in state.holders and not state.receivers.get(call):
+            continue
+        if (child := state.started_children.get(call)) is None:
+            found |= effects
+        else:  # The child may have run again without that call.
+            with contextlib.suppress(RunNotFound, RunExpired):
+                found |= await _received(logs, await logs.fold(child.run_id))
+    return found
+
+
+async def abandoned_effects(
+    logs: RunLogs, run_id: str, passed_on: Collection[EffectRef], dropped: Container[bytes]
+) -> list[StartedEffect]:
+    """Return the effects of a run's children that "same" has `passed_on`, and that nothing uses.
+
+    `dropped` has the ids of the children that their step no longer requests.
+    """
+    state = await logs.fold(run_id)
+    unused = {ref.id for ref in passed_on} - await _received(logs, state, dropped)
+    owners = {ref.via[0] for ref in passed_on if ref.id in unused}
+    return [
+        effect
+        for effect in await CallReader(logs.store, logs.cipher, run_id).started(state, owners)
+        if effect.ref.id in unused and (effect.ref.via[0] in dropped or not effect.is_held)
+    ]
 
 
 async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[StartedEffect]:
@@ -108,19 +126,13 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
         while parent:
             state = await logs.fold(parent)
             reader = CallReader(logs.store, logs.cipher, parent)
-            answers = state.decisions.effect_answers
-            taken |= _taken_by_others(state, own)
             released = state.released_effects()
-            effects = [
-                _kept_if_answered(effect, answers)
-                for effect in await reader.started(state, released)
-            ]
+            taken |= await _received(logs, state, released | set(map(child_record_id, own)))
+            effects = await reader.started(state, released)
             # A child that runs again may leave an effect to a sibling, as in a shifted list.
             forked = {key for key, child in state.started_children.items() if child.generation}
             effects += [
-                effect._replace(action=dataclasses.replace(effect.action, is_kept=False))
-                for effect in await reader.started(state, forked - released)
-                if not effect.is_held
+                it for it in await reader.started(state, forked - released) if not it.is_held
             ]
             found += [it for it in effects if it.ref.lineage not in own and it.ref.id not in taken]
             own.add(state.lineage_root)

@@ -401,7 +401,12 @@ class CallReader:
         started = []
         positions = state.effect_positions
         answers = state.decisions.effect_answers
-        taken = {it.effect.id for it in answers if it.kind == "same"}
+        taken = set[str]()
+        for answer in answers:
+            if answer.kind == "same":
+                taken.add(answer.effect.id)
+            elif answer.kind == "continue" and not answer.call:  # A step has returned without it.
+                taken.discard(answer.effect.id)
         for position, record in zip(positions, await self.records(positions), strict=True):
             has_actions = record.details is not None and record.details.actions is not None
             if record.has_acted or has_actions or record.stage != "ended":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 from dataclasses import dataclass, field
 from typing import Any
@@ -372,3 +373,57 @@ async def test_error_recommends_a_hint_if_no_child_has_received_one(hints: bool)
         raise OutputRejected("Too short.")
 
     assert ("hint=" in str((await run_with_answers(coordinator_for(use))).error)) != hints
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize(("kind", "price"), [("code", 40), ("model", 400), ("paid", 400)])
+async def test_retry_repeats_the_children_that_a_rejection_would(
+    depth: int, kind: str, price: int
+) -> None:
+    prices = [400]
+
+    async def look_up(ctx: StepContext) -> int:
+        ctx.spend(tokens=int(kind == "model"))
+        return prices[-1]
+
+    child = nested(Step("look_up", look_up), depth - 1)
+
+    async def quote(ctx: StepContext) -> int:
+        found = await ctx.run(child)
+        if kind == "paid":
+            await ctx.once("pay", str, found)
+        if len(prices) == 1:
+            raise NonRetryableError("the price is wrong")
+        return found
+
+    async with coordinator_for(quote) as coordinator:
+        await coordinator.run(TASK)
+        prices.append(40)
+        assert (await coordinator.retry("r")).output == price
+
+
+@pytest.mark.parametrize("how", ["loop", "parallel", "caught", "first in a replayed call"])
+async def test_second_child_with_the_same_name_ends_the_step(how: str) -> None:
+    paid: list[str] = []
+    child = Step("pay", lambda ctx: [ctx.once("pay", paid.append, "A-17"), "paid"])
+
+    async def pay_all(ctx: StepContext) -> str:
+        async def pay() -> object:
+            return await ctx.run(child, name="A-17")
+
+        if how == "parallel":
+            await asyncio.gather(pay(), pay())
+        elif how == "first in a replayed call":
+            await ctx.call(pay, name="first")
+            await ctx.ask("Go on?")
+        else:
+            await pay()
+        with contextlib.suppress(NonRetryableError if how == "caught" else KeyError):
+            await pay()
+        return "paid"
+
+    answers = ["yes"] if how == "first in a replayed call" else []
+    result = await run_with_answers(coordinator_for(pay_all), *answers)
+    assert (result.status, result.steps[0].attempts) == ("failed", 1)
+    assert "its own name, got 'A-17' twice" in str(result.error)
+    assert len(paid) <= 1
