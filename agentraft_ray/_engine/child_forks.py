@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
+from agentraft_ray._protocol.effect_answers import with_sources
 from agentraft_ray._protocol.kept_outputs import kept_outputs
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.records import BLAME, HUMAN, HumanDecision, Rerun, StepCommitted
@@ -79,7 +80,12 @@ async def fork_child(
         return False
 
     async def amend(own: tuple[HumanDecision, ...]) -> tuple[HumanDecision, ...]:
-        own += tuple(replace(decision, step=0) for decision in revision.undone)
+        committed = filter(origin.is_committed, range(origin.plan.size))
+        outputs = [origin.source(step, origin.output_digest(step)) for step in committed]
+        known = {decision.id for decision in own}
+        undone = [origin.with_sources(it) for it in revision.undone]
+        undone += [with_sources(it, outputs) for it in revision.led_to if it.id not in known]
+        own += tuple(replace(decision, step=0) for decision in undone)
         return await decisions_for_child(logs, child.task.parent, child.replaced, plan, own)
 
     async with Owner(logs.store, compiled.limits.lease_ttl_s, "client-") as owner:

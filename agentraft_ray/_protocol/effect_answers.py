@@ -24,10 +24,12 @@ from agentraft_ray._util.identity import digest, digest_of_parts
 __all__ = [
     "answers_to",
     "as_decision",
+    "child_source",
     "current_id",
     "selected",
     "selection_problem",
     "undoing",
+    "with_sources",
 ]
 
 _NO_OUTPUT = Payload(digest(b""), 0, b"")
@@ -39,6 +41,19 @@ def current_id(effect_id: bytes, undone: Container[bytes]) -> bytes:
     while effect_id in undone:
         effect_id = digest_of_parts(b"after", effect_id)[:16]
     return effect_id
+
+
+def child_source(child_id: bytes, result: bytes) -> bytes:
+    """Return the digest under which the result of a child run counts as the source of an effect."""
+    return digest_of_parts(child_id, result)[:16]
+
+
+def with_sources(decision: HumanDecision, sources: Iterable[bytes]) -> HumanDecision:
+    """Return the decision that undoes an effect, with further `EffectAnswer.sources`."""
+    answer = decision.effect
+    assert answer is not None
+    united = tuple(sorted({*answer.sources, *sources}))
+    return replace(decision, effect=replace(answer, sources=united))
 
 
 def selected(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:

@@ -232,6 +232,10 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
             return
         attempt.sample = poll.outputs.get(seen.output.digest, poll.outputs[new]).first.sample
     outcome = seen or state.decisions.outcome(step, subject, new, event.keys)
+    if isinstance(outcome, HumanDecision) and state.led_to_undone_effect(
+        step, outcome.output.digest
+    ):
+        outcome = "wait"
     if isinstance(outcome, HumanDecision):
         output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
         decision = msgspec.structs.replace(outcome, output=output, is_settled=True)

@@ -116,6 +116,7 @@ class Revision:
         keeps_hint: Whether the feedback that has repaired `origin` still applies.
         may_skip_effects: See `RunAdmitted`.
         undone: The decisions that have undone effects which the child may have received.
+        led_to: The decisions that have undone effects to which the output of `origin` has led.
         parent_note: The reviewer's note on the calling step, or "".
         is_check: Whether the child keeps its outputs, and only its new verifiers run.
     """
@@ -130,6 +131,7 @@ class Revision:
     keeps_hint: bool
     may_skip_effects: bool
     undone: tuple[HumanDecision, ...] = ()
+    led_to: tuple[HumanDecision, ...] = ()
     parent_note: str = ""
     is_check: bool = False
 

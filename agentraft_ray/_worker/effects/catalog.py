@@ -78,6 +78,11 @@ class EffectCatalog:
             )
         }
 
+    def based_on(self, source: bytes) -> tuple[HumanDecision, ...]:
+        """Return the decisions that undo effects with this one of the `EffectAnswer.sources`."""
+        decisions = self.decided.decisions
+        return tuple(it for it in decisions if it.effect and source in it.effect.sources)
+
     async def effects_of(self, known: KnownEffect) -> list[StartedEffect]:
         """Return an effect, or the effects of a child run."""
         return self._answered(await self._at(known.position))

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.effect_answers import child_source
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._protocol.messages import (
     CallEvent,
@@ -170,6 +171,9 @@ class ChildCall(StepCall):
         known = self._history.known[earlier.id]
         in_fork = bool(self.ctx.keys_of)
         revision = self._child.revision(earlier, known, in_fork=in_fork, replaces=self._replaces)
+        if earlier.output is not None and self._history.catalog.decided.decisions:
+            led_to = self._history.catalog.based_on(child_source(earlier.id, earlier.output.digest))
+            revision = dataclasses.replace(revision, led_to=led_to)
         if not (undone := self._newly_undone(earlier)):
             return revision
         last = {self._pipeline.block[-1].name} if known.is_over else set()

@@ -65,7 +65,10 @@ async def lineage_decisions(
         known |= {decision.id for decision in made}
         for step, decisions in new.items():  # Clocks may differ, so each log keeps its order.
             by_step[step] = [*heapq.merge(by_step.get(step, ()), decisions, key=attrgetter("at"))]
-    return tuple(dict.fromkeys(item for decisions in by_step.values() for item in decisions))
+    found = [item for decisions in by_step.values() for item in decisions]
+    for state in states:  # An effect may be undone in a later run than the one that has started it.
+        found = list(map(state.with_sources, found))
+    return tuple(dict.fromkeys(found))
 
 
 async def _with_pending(logs: RunLogs, state: RunState) -> list[HumanDecision]:

@@ -386,7 +386,7 @@ async def test_retry_repeats_the_children_that_a_rejection_would(
         ctx.spend(tokens=int(kind == "model"))
         return prices[-1]
 
-    child = nested(Step("look_up", look_up), depth - 1)
+    child = nested(Step("look_up", look_up), depth)
 
     async def quote(ctx: StepContext) -> int:
         found = await ctx.run(child)
