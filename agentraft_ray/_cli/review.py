@@ -290,6 +290,13 @@ async def accept(client: Client, printer: Printer, **options: Any) -> list[str]:
 @review.command()
 @click.argument("item")
 @click.option("--blame", default="", metavar="STEP", help="Send the run back to this earlier step.")
+@click.option(
+    "--remove-note",
+    "remove_notes",
+    multiple=True,
+    metavar="TEXT",
+    help="Remove this earlier note. Its unique start is enough.",
+)
 @_decision_options
 @_in_store
 async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
@@ -464,11 +471,15 @@ async def _decide(
     fields: dict[str, str] | None = None,
     blame: str = "",
     effects: tuple[str, ...] = (),
+    remove_notes: tuple[str, ...] = (),
 ) -> list[str]:
     named = await _item_named(client, item, step, None if blame else choice)
     found = await client.reviews.item(*wait_of(named))
     decision = decision_of(found, choice, value, by, note)
-    await client.decide(replace(decision, fields=fields, blame=blame, effects=effects))
+    removed = [_whole_note(found, blame, start) for start in remove_notes]
+    await client.decide(
+        replace(decision, fields=fields, blame=blame, effects=effects, remove_notes=removed)
+    )
     recorded = f"send back to {blame}" if blame else choice
     printer.result({"decided": [named]}, f"Recorded: {recorded}")
     return [named]
@@ -539,6 +550,13 @@ async def _decide_rows(
     return [table.run_id(entry) for entry in await decided_rows(client, table)]
 
 
+def _whole_note(item: ReviewItem, blame: str, start: str) -> str:
+    """Return the only note of the rejected step that starts with a text, or else that text."""
+    notes = next((step.notes for step in item.earlier_steps if step.name == blame), item.notes)
+    found = [note for note in notes if note.startswith(start)]
+    return found[0] if len(found) == 1 else start
+
+
 def _print_item(item: ReviewItem) -> None:
     wait = item.wait
     start = " before it runs" if wait.about == "running" else ""
@@ -562,6 +580,7 @@ def _print_item(item: ReviewItem) -> None:
     for one in () if item.disputes else item.candidates:
         _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
+    _section("notes for the next attempt (reject --remove-note TEXT)", "\n".join(item.notes))
     if wait.effects:
         _section("question", wait.question.partition("\n")[0])
         for effect in wait.effects:
@@ -573,6 +592,8 @@ def _print_item(item: ReviewItem) -> None:
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
     names = ", ".join(step.name for step in item.earlier_steps)
     _section("earlier steps (reject --blame STEP --note TEXT)", names)
+    for earlier in item.earlier_steps:
+        _section(f"notes for {earlier.name}", "\n".join(earlier.notes))
 
 
 def _side_by_side(effect: EarlierEffectView, call: NewCallView | None) -> str:

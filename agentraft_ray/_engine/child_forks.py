@@ -34,9 +34,10 @@ async def fork_child(
     changed = set[int]()
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
-    if not task.note and origin.task.note in revision.parent_note:  # It has not been replaced.
-        task = replace(task, note=origin.task.note)
-    has_new_note = child.note not in ("", origin.task.note)  # It needs no retry.
+    if not task.notes:  # Keep the notes that no reviewer has removed since.
+        remaining = tuple(it for it in origin.task.notes if it in revision.parent_notes)
+        task = replace(task, notes=remaining)
+    has_new_note = child.notes not in ((), origin.task.notes)  # It needs no retry.
     # A rollback of the last step keeps its stage and its used retries.
     is_revised = (
         revision.has_new_hint
@@ -55,10 +56,10 @@ async def fork_child(
         else:  # The changed steps have no output that can be checked.
             at = plan.roots[0]
             changed = set(range(plan.size))
-        task = replace(task, hint=origin.task.hint, note=origin.task.note)
+        task = replace(task, hint=origin.task.hint, notes=origin.task.notes)
     elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:
-            task = replace(task, hint=origin.task.hint, note=task.note or origin.task.note)
+            task = replace(task, hint=origin.task.hint, notes=task.notes or origin.task.notes)
         done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
         changed = {
             step

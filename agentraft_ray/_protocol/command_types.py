@@ -88,8 +88,14 @@ class Approve(OutputCommand, frozen=True, tag="approve"):
     """The acceptance of a waiting output as it is, or the permission to start a step."""
 
 
-class Deny(OutputCommand, frozen=True, tag="deny"):
-    """The rejection of a waiting output, or of the start of a step."""
+class Deny(OutputCommand, frozen=True, kw_only=True, tag="deny"):
+    """The rejection of a waiting output, or of the start of a step. See `HumanDecision`."""
+
+    remove_notes: tuple[str, ...] = ()
+
+    @property
+    def choice(self) -> tuple[str, ...]:
+        return self.remove_notes
 
 
 class Pick(OutputCommand, frozen=True, kw_only=True, tag="pick"):

@@ -1,16 +1,25 @@
-"""The hint that a step receives: a reviewer's note, followed by the latest findings.
+"""The hint that a step receives: the reviewers' notes, followed by the latest findings.
 
 The hint is derived from the run's state for each execution, so no rejection can overwrite a note.
 """
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from agentraft_ray._protocol.history import REPEAT_NOTICE
+from agentraft_ray._protocol.records import Note
 from agentraft_ray._protocol.state import RunState
 
-__all__ = ["StepHint", "hint_for", "note_for"]
+__all__ = ["StepHint", "hint_for", "notes_for", "text_of_notes"]
+
+_SEVERAL_NOTES = (
+    "Follow all of these notes from reviewers. The oldest comes first. If two contradict each "
+    "other, follow the later one."
+)
 
 
 class StepHint(NamedTuple):
@@ -28,16 +37,35 @@ class StepHint(NamedTuple):
 _NO_HINT = StepHint()
 
 
-def note_for(state: RunState, step: int) -> str:
-    """Return the reviewers' notes on a step and on the parent step that it works for, or ""."""
-    own = state.decisions.latest_note(step)
-    inherited = state.task.note if step == state.plan.size - 1 else ""
-    return _joined([inherited, own.note]) if own else inherited
+def notes_for(state: RunState, step: int) -> tuple[Note, ...]:
+    """Return the notes on a step and on the parent step that it works for, oldest first."""
+    inherited = state.task.notes if step == state.plan.size - 1 else ()
+    if step not in state.decisions.by_step:
+        return inherited
+    rejections = [it for it in state.decisions.of(step) if it.kind == "reject"]
+    notes: list[Note] = []
+    for item in heapq.merge(inherited, rejections, key=attrgetter("at")):
+        if isinstance(item, Note):
+            new = item
+        else:
+            new = Note(item.note, item.at)
+            notes = [note for note in notes if note.text not in item.remove_notes]
+        if new.text.strip():  # A repeated note becomes the newest one.
+            notes = [*(note for note in notes if note.text != new.text), new]
+    return tuple(notes)
+
+
+def text_of_notes(notes: Sequence[Note]) -> str:
+    """Return notes as the start of a hint, or "" if there are none."""
+    if len(notes) < 2:
+        return "".join(note.text for note in notes)
+    lines = [f"{number}. {note.text}" for number, note in enumerate(notes, 1)]
+    return "\n".join([_SEVERAL_NOTES, *lines])
 
 
 def hint_for(state: RunState, step: int, voter: str | None = None) -> StepHint:
     """Return the hint for a step's open attempt, or for one of its named voters."""
-    note = note_for(state, step)
+    note = text_of_notes(notes_for(state, step))
     history = state.history(step)
     if not note and step not in state.histories:
         return _NO_HINT
@@ -46,7 +74,7 @@ def hint_for(state: RunState, step: int, voter: str | None = None) -> StepHint:
         return StepHint(note, (attempt, note)) if note else _NO_HINT
     lasting = [note]
     if step == state.plan.size - 1:
-        lasting.append(state.task.hint.removeprefix(state.task.note).strip())
+        lasting.append(state.task.hint.removeprefix(text_of_notes(state.task.notes)).strip())
     lasting += [text for text, voters in history.findings.items() if voter in (None, *voters)]
 
     def followed_by(latest: str) -> str:

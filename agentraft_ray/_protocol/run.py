@@ -13,7 +13,7 @@ from typing import Any
 
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, Phase, RunningEffect
-from agentraft_ray._protocol.hints import note_for
+from agentraft_ray._protocol.hints import notes_for, text_of_notes
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyCommand,
@@ -314,9 +314,9 @@ class Run:
         return f"{self.state.run_id}/{step}/{lineage}/{number}"
 
     def source(self, step: int) -> str:
-        """Return the digest of the settings, code and reviewer's note behind a step's samples."""
+        """Return the digest of the settings, code and reviewers' notes behind a step's samples."""
         source = self.sources[step % self.plan.width] if self.sources else ""
-        note = note_for(self.state, step)
+        note = text_of_notes(notes_for(self.state, step))
         return digest_of_parts(source.encode(), note.encode()).hex()[:16] if note else source
 
     def jitter(self, attempt: Attempt) -> float:

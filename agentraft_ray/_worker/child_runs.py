@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray._protocol.records import HumanDecision, Rerun, TaskRecord
+from agentraft_ray._protocol.records import HumanDecision, Note, Rerun, TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
@@ -75,7 +75,7 @@ class ChildRequest:
         hint: The feedback for a run that does not exist yet, or "".
         position: The length of the parent's log before it has recorded this request.
         follows_dropped: See `TaskRecord`.
-        note: The reviewer's note for such a run, or "".
+        notes: The reviewers' notes for such a run.
     """
 
     pipeline: Pipeline
@@ -86,14 +86,14 @@ class ChildRequest:
     hint: str
     position: int
     follows_dropped: bool
-    note: str
+    notes: tuple[Note, ...]
 
     def record(self, limits: Limits) -> TaskRecord:
         """Return the stored form of the task and the hint."""
         return replace(
             task_record(self.task, limits),
             hint=self.hint,
-            note=self.note,
+            notes=self.notes,
             follows_dropped=self.follows_dropped,
         )
 
@@ -117,7 +117,7 @@ class Revision:
         may_skip_effects: See `RunAdmitted`.
         undone: The decisions that have undone effects which the child may have received.
         led_to: The decisions that have undone effects to which the output of `origin` has led.
-        parent_note: The reviewer's note on the calling step, or "".
+        parent_notes: The reviewers' notes on the calling step.
         is_check: Whether the child keeps its outputs, and only its new verifiers run.
     """
 
@@ -132,7 +132,7 @@ class Revision:
     may_skip_effects: bool
     undone: tuple[HumanDecision, ...] = ()
     led_to: tuple[HumanDecision, ...] = ()
-    parent_note: str = ""
+    parent_notes: tuple[Note, ...] = ()
     is_check: bool = False
 
     @property
@@ -260,7 +260,7 @@ class ChildRuns:
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            if child.replaced or child.hint or child.note or child.follows_dropped:
+            if child.replaced or child.hint or child.notes or child.follows_dropped:
                 await coordinator.connection.call(_admit(coordinator, child))
             if mode != "start":
                 await coordinator.connection.call(
@@ -366,7 +366,7 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
         return
     plan = child.limited(compiled.plan, FREE)
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
-    if decisions or child.hint or child.note or child.follows_dropped:
+    if decisions or child.hint or child.notes or child.follows_dropped:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
 
 

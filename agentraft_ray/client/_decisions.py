@@ -62,7 +62,7 @@ from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
 from agentraft_ray.client._held import DecisionCommand, Held, HeldDecisions
-from agentraft_ray.client._send_back import sending_back
+from agentraft_ray.client._send_back import check_removed_notes, sending_back
 from agentraft_ray.client._subscriptions import FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
 
@@ -86,6 +86,8 @@ class Decision:
         note: The reason for accepting against a finding, or the hint for the retry.
         blame: For "reject", an earlier step that runs again with the note. This also applies to
             a question. See `ReviewItem.earlier_steps`.
+        remove_notes: For "reject", the `ReviewItem.notes` that no longer apply. With `blame`, they
+            are `EarlierStep.notes`.
         is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
         needs_approval: Whether an edit that passes verification must still be approved.
         undo_s: The seconds after which the stored decision takes effect, and during which
@@ -103,6 +105,7 @@ class Decision:
     by: str = ""
     note: str = ""
     blame: str = ""
+    remove_notes: Sequence[str] = ()
     is_bulk: bool = False
     needs_approval: bool = False
     undo_s: float = 0.0
@@ -257,6 +260,8 @@ class RunDecisions:
         command: DecisionCommand = _command_of(decision, command_id or uuid.uuid4().hex)
         if isinstance(command, Deny) and decision.blame:
             return await sending_back(self._logs, self.state, wait, decision.blame, command)
+        if isinstance(command, Deny):
+            check_removed_notes(self.state, wait.step, command)
         if isinstance(command, Approve) and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
             command = _accepting(offer, decision, command)
@@ -304,16 +309,15 @@ def _command_of(decision: Decision, command_id: str) -> Approve | Deny | Answer 
         case "accept":
             return Approve(**asdict(common))
         case "reject":
-            return Deny(**asdict(common))
+            return Deny(**asdict(common), remove_notes=_texts(decision.remove_notes))
         case "answer":
             text = plain_text(decision.value)
-            return Answer(**asdict(common), text=text, effects=_effect_names(decision))
+            return Answer(**asdict(common), text=text, effects=_texts(decision.effects))
         case "release":
             return Release(**asdict(common))
 
 
-def _effect_names(decision: Decision) -> tuple[str, ...]:
-    given = decision.effects
+def _texts(given: Sequence[str]) -> tuple[str, ...]:
     return (given,) if isinstance(given, str) else tuple(sorted(map(str, given)))
 
 
@@ -329,6 +333,8 @@ def _misfit(decision: Decision, wait: OpenWait) -> str:
         return f"a decision with blame must be reject, got {kind!r:.100}."
     if decision.blame and not decision.note.strip():
         return "sending a run back needs a note, which tells the earlier step what is wrong."
+    if decision.remove_notes and not decision.blame and (kind, wait.about) != ("reject", "output"):
+        return "notes can be removed only when an output is rejected or a run is sent back."
     if kind not in wait.offered and not decision.blame:
         return f"the decision must be one of {', '.join(wait.offered)}, got {kind!r:.100}."
     if value is not ... and (decision.fields or decision.candidate):

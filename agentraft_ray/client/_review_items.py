@@ -10,6 +10,7 @@ from itertools import accumulate
 from typing import Any
 
 from agentraft_ray._protocol.decisions import describe, describe_objection
+from agentraft_ray._protocol.hints import notes_for
 from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
@@ -105,11 +106,13 @@ class EarlierStep:
         name: The value for `Decision.blame`.
         pipeline: The name of its pipeline, which may be that of a parent run.
         output: The start of its output.
+        notes: The notes that it receives if it runs again, oldest first.
     """
 
     name: str
     pipeline: str
     output: ShownValue
+    notes: tuple[str, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,6 +158,7 @@ class ReviewItem(ReviewEntry):
             and one voter's value for each dispute.
         disputes: The fields on which the voters did not agree. Answer them with `accept`.
         decided: The earlier decisions that make the output wait, newest first.
+        notes: The notes that the step receives if its output is rejected, oldest first.
         effects: The latest effects of the run; see `RunView.effects`.
         effects_total: The total number of effects.
         earlier_steps: The steps to which the run can go back, nearest first, up to 20 of each run.
@@ -168,6 +172,7 @@ class ReviewItem(ReviewEntry):
     merged: Any
     disputes: tuple[Dispute, ...]
     decided: tuple[EarlierDecision, ...]
+    notes: tuple[str, ...]
     effects: tuple[Action, ...]
     effects_total: int
     earlier_steps: tuple[EarlierStep, ...]
@@ -239,7 +244,7 @@ async def review_item(
     earlier = [item for item in reversed(earlier_decisions(state, wait)) if item.kind != "lost"]
     decided = [(item, offer.decided[item.output.id]) for item in earlier if offer]
     steps = [
-        (run.plan, step, await _committed_output(logs, run, step))
+        (run.plan, step, await _committed_output(logs, run, step), _notes(run, step))
         for run, step in (await earlier_steps(logs, state, wait)).values()
     ]
 
@@ -278,6 +283,7 @@ async def review_item(
                 )
                 for item, data in decided
             ),
+            notes=_notes(state, wait.step) if wait.about == "output" else (),
             effects=tuple(map(shown_action, effects[-MAX_SHOWN_ACTIONS:])),
             effects_total=len(effects),
             earlier_steps=tuple(
@@ -285,12 +291,17 @@ async def review_item(
                     name=plan.name(step),
                     pipeline=plan.spec.name,
                     output=_shown(data, _MAX_PREVIEW_CHARS),
+                    notes=notes,
                 )
-                for plan, step, data in steps
+                for plan, step, data, notes in steps
             ),
         )
 
     return await runtime_threads.run(formatted)
+
+
+def _notes(state: RunState, step: int) -> tuple[str, ...]:
+    return tuple(note.text for note in notes_for(state, step))
 
 
 async def _committed_output(logs: RunLogs, state: RunState, step: int) -> bytes:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agentraft_ray._protocol.blame_targets import target_of
 from agentraft_ray._protocol.command_types import Deny
+from agentraft_ray._protocol.hints import notes_for
 from agentraft_ray._protocol.messages import SendBack
 from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray._protocol.send_back import may_accuse
@@ -20,7 +21,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 
-__all__ = ["StepOfRun", "earlier_steps", "sending_back"]
+__all__ = ["StepOfRun", "check_removed_notes", "earlier_steps", "sending_back"]
 
 _MAX_LISTED_STEPS = 20  # for each run
 
@@ -54,6 +55,7 @@ async def sending_back(
         target = target_of(run, accuser, verdict)
         if target.step < 0 or target.child:
             continue
+        check_removed_notes(run, target.step, command)
         lineage = run.history(accuser).lineage
         commit = await logs.record(run.run_id, run.position(target.step))
         assert isinstance(commit, StepCommitted)
@@ -75,6 +77,18 @@ async def sending_back(
         f"{name!r:.100}. Valid names: {names}.",
         run_id=state.run_id,
     )
+
+
+def check_removed_notes(state: RunState, step: int, command: Deny) -> None:
+    """Raise AgentRaftError if a rejection removes a note that the rejected step does not have."""
+    notes = [note.text for note in notes_for(state, step)]
+    for text in command.remove_notes:
+        if text not in notes:
+            raise AgentRaftError(
+                f"run {state.run_id}: a removed note must be one of the notes of step "
+                f"{state.plan.name(step)!r}, got {text!r:.100}. The review item lists them.",
+                run_id=state.run_id,
+            )
 
 
 async def _accusers(logs: RunLogs, state: RunState, wait: OpenWait) -> list[StepOfRun]:

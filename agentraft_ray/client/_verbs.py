@@ -83,6 +83,7 @@ class DecisionVerbs(ABC):
         by: str = "",
         note: str = "",
         blame: str = "",
+        remove_notes: Sequence[str] = (),
         wait_id: str = "",
     ) -> None:
         """Reject the output, or the start, of a step that is waiting for review.
@@ -99,18 +100,21 @@ class DecisionVerbs(ABC):
             run_id: The id of the run.
             step: The name of the step.
             by: The reviewer's name, for the log.
-            note: The reason, which every later attempt receives in its hint.
+            note: The reason, which every later attempt receives in its hint, after the earlier
+                notes. The newest note wins a contradiction.
             blame: The earlier step whose output is wrong. It runs again with the note, which is
                 then required, and uses no retry. It may belong to a parent of the waiting run.
+            remove_notes: The texts of earlier notes that no longer apply. See `ReviewItem.notes`.
             wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
 
         Raises:
             AgentRaftError: The step is not waiting, the wait has ended, or `blame` is not an
                 earlier step.
         """
-        await self._decide_step(
-            step, Decision(run_id, wait_id, "reject", by=by, note=note, blame=blame)
+        decision = Decision(
+            run_id, wait_id, "reject", by=by, note=note, blame=blame, remove_notes=remove_notes
         )
+        await self._decide_step(step, decision)
 
     async def answer(
         self,

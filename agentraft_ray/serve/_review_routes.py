@@ -39,7 +39,7 @@ from agentraft_ray.serve._routes import (
     deliver,
     key_id,
 )
-from agentraft_ray.serve._schemas import Done, EffectNames, FormAnswers, problems
+from agentraft_ray.serve._schemas import Done, EffectNames, FormAnswers, RemovedNotes, problems
 
 __all__ = ["review_router"]
 
@@ -96,6 +96,7 @@ class WaitDecision(FormAnswers):
     blame: str = Field(
         "", max_length=500, description="For reject: an earlier step that runs again with the note."
     )
+    remove_notes: RemovedNotes = ()
     effects: EffectNames = Field((), description="For same and undone: the listed effects meant.")
     undoable: bool = Field(False, description="Whether to wait for the server's `undo_s`.")
 
@@ -198,6 +199,7 @@ async def decide_wait(
         candidate=posted.candidate,
         note=posted.note,
         blame=posted.blame,
+        remove_notes=posted.remove_notes,
         effects=posted.effects,
         undo_s=services.settings.undo_s if posted.undoable else 0.0,
     )

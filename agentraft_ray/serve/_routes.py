@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import hashlib
 import json
 import uuid
@@ -471,6 +472,8 @@ async def _decide_step(
     find = services.client.wait_under if blame else services.client.wait_at
     wait = await find(run_id, posted.step, posted.digest or "")
     decision = Decision(wait.run_id, wait.id, kind, note=posted.note, blame=blame)
+    if isinstance(posted, StepRejection):
+        decision = dataclasses.replace(decision, remove_notes=posted.remove_notes)
     return await deliver(services, principal, decision, command_id)
 
 

@@ -192,12 +192,19 @@ class StepDecision(_Body):
     )
 
 
+RemovedNotes = Annotated[
+    tuple[Annotated[str, Field(max_length=_MAX_NOTE_CHARS)], ...],
+    Field(max_length=100, description="For a rejection: the earlier notes that no longer apply."),
+]
+
+
 class StepRejection(StepDecision):
     """A rejection of a step's output or start, or of the output of an earlier step."""
 
     blame: str = Field(
         "", max_length=500, description="An earlier step that runs again with the note."
     )
+    remove_notes: RemovedNotes = ()
 
 
 class PlaceQuery(_Body):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 
 import pytest
@@ -55,3 +56,37 @@ def test_approver_sends_a_misread_amount_back(
     press(page, "1")
     threaded.run(server.until("invoice-7", lambda run: run["status"] == "succeeded"))
     assert DESK.bank == [100]
+
+
+DRAFT = Step("reply", lambda ctx: f"Hint: {ctx.hint}", max_retries=5)
+rejected = Pipeline([dataclasses.replace(DRAFT, needs_approval=True)], "replies")
+sent_back = Pipeline([DRAFT, Step("send", lambda _: "sent", approve_before=True)], "replies")
+
+
+@pytest.mark.parametrize("name", ["rejected", "sent_back"])
+def test_reviewer_removes_an_earlier_note(
+    page: Page, serve: Callable[..., Threaded], name: str
+) -> None:
+    threaded = serve(pipelines={"replies": f"{__name__}:{name}"}, undo_s=0.2)
+    task = {"pipeline": "replies", "goal": "Reply", "run_id": "r"}
+    threaded.run(threaded.server.client.post("/v1/runs", json=task))
+    open_inbox(page, threaded)
+    item = shown(page)
+    place = "dialog" if name == "sent_back" else ".item"
+    for note in ("Be formal.", "Be brief.", "Be casual."):
+        if name == "sent_back":
+            press(page, "B")
+        if note == "Be casual.":
+            page.click(f"{place} .notes input[value='Be formal.']")
+            page.screenshot(f"notes-{name}")
+        page.driver.find_element("css selector", f"{place} input[name=note]").send_keys(note)
+        if name == "sent_back":
+            page.driver.switch_to.active_element.send_keys(Keys.ENTER)
+        else:
+            page.click("button.reject")
+        item = shown(page, other_than=item["id"])
+    if name == "sent_back":
+        press(page, "B")
+    page.wait_for_text("Be casual.")
+    notes = page.driver.find_elements("css selector", f"{place} .notes label")
+    assert [note.text.strip() for note in notes] == ["Be brief.", "Be casual."]

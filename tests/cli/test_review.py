@@ -256,3 +256,19 @@ def test_question_is_sent_back(agentraft: Agentraft, project: Path) -> None:
     agentraft("resume", run_id, code=3)
     assert "Pay 100?" in agentraft("review", run_id).out
     agentraft("cancel", run_id)
+
+
+def test_earlier_note_is_shown_and_removed(agentraft: Agentraft, project: Path) -> None:
+    run_id = f"r{uuid.uuid4().hex}"
+    (project / "replies.py").write_text("""
+from agentraft_ray import Step
+pipeline = Step("reply", lambda ctx: f"Hint: {ctx.hint}", needs_approval=True)
+""")
+    agentraft("run", "replies:pipeline", "--goal", "Reply", "--id", run_id, code=3)
+    agentraft("review", run_id, "reject", "--note", "Be formal.")
+    agentraft("resume", run_id, code=3)
+    assert "--remove-note TEXT)\n  | Be formal." in agentraft("review", run_id).out
+    agentraft("review", run_id, "reject", "--note", "Be casual.", "--remove-note", "Be for")
+    agentraft("resume", run_id, code=3)
+    assert "Hint: Be casual." in agentraft("review", run_id).out
+    agentraft("cancel", run_id)

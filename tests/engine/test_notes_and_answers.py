@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import re
 from itertools import count
 from typing import Any
 
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, OutputRejected, Step, StepContext, Vote
+from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray.client import Decision
+from agentraft_ray.errors import AgentRaftError
 from tests.engine.misread_invoice import NOTE, Payables, nested
 from tests.worker.helpers import TASK, coordinator_for
 
@@ -43,13 +48,69 @@ async def test_hint_keeps_three_distinct_findings(desk: Payables) -> None:
     assert desk.hints == [None, "a", "a\nb", "b\na", "b\na\nc", "a\nc\nd"]
 
 
-async def test_note_lasts_until_it_is_replaced(desk: Payables) -> None:
+async def test_note_lasts_until_it_is_removed(desk: Payables) -> None:
     await desk.run(drafting(desk, "", *"a!bcd", max_retries=9, needs_approval=True))
     await desk.then("reject", "draft", note=NOTE)
     await desk.then("reject", "draft")
     assert [hint.count(NOTE) for hint in desk.hints[1:]] == [1] * 7
-    await desk.then("reject", "draft", note="Be brief.")
+    await desk.then("reject", "draft", note="Be brief.", remove_notes=[NOTE])
     assert desk.hints[-1] == "Be brief.\nb\nc\nd"
+
+
+def notes_in(hint: str | None) -> list[str]:
+    return re.findall(r"Note \w", hint or "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("depth", [0, 1, 2])
+@pytest.mark.parametrize("is_sent_back", [False, True])
+async def test_all_notes_reach_the_step(desk: Payables, depth: int, is_sent_back: bool) -> None:
+    draft = nested(drafting(desk, max_retries=9), depth)
+    draft = dataclasses.replace(draft, max_retries=9, needs_approval=not is_sent_back)
+    await desk.run(draft, Step("send", lambda _: "sent", approve_before=True))
+
+    async def reject(note: str, *removed: str) -> list[str]:
+        where = {"step": "send", "blame": "draft"} if is_sent_back else {"step": "draft"}
+        await desk.then("reject", **where, note=note, remove_notes=removed)
+        item = await desk.item()
+        shown = item.earlier_steps[0].notes if is_sent_back else item.notes
+        assert list(shown) == notes_in(desk.hints[-1])
+        return list(shown)
+
+    await reject("Note A")
+    assert await reject("Note B") == ["Note A", "Note B"]
+    assert "follow the later one" in str(desk.hints[-1])
+    assert await reject("Note A") == ["Note B", "Note A"]
+    assert await reject("Note C", "Note B") == ["Note A", "Note C"]
+    with pytest.raises(AgentRaftError, match="must be one of the notes of step 'draft'"):
+        await reject("Note D", "Note B")
+    await desk.then("cancel")
+    await desk.then("fork", "draft")
+    assert notes_in(desk.hints[-1]) == ["Note A", "Note C"]
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_only_note_can_be_removed_without_a_new_one(desk: Payables, depth: int) -> None:
+    await desk.run(dataclasses.replace(nested(drafting(desk), depth), needs_approval=True))
+    await desk.then("reject", "draft", note="Note A")
+    await desk.then("reject", "draft", remove_notes=["Note A"])
+    assert list(map(notes_in, desk.hints)) == [[], ["Note A"], []]
+
+
+async def test_notes_on_a_parent_and_its_child_keep_their_order(desk: Payables) -> None:
+    child = drafting(desk, max_retries=9, needs_approval=True)
+    await desk.run(dataclasses.replace(nested(child, 1), needs_approval=True))
+
+    async def decide(kind: DecisionKind, note: str = "") -> None:
+        wait = (await desk.item()).wait
+        await desk.client.decide(Decision(wait.run_id, wait.id, kind, note=note))
+        await desk.then("result")
+
+    await decide("reject", "Note A")
+    await decide("accept")
+    await decide("reject", "Note B")  # The parent's output waits now.
+    await decide("reject", "Note C")
+    assert notes_in(desk.hints[-1]) == ["Note A", "Note B", "Note C"]
 
 
 async def test_changed_inputs_keep_the_note_and_need_review(desk: Payables) -> None:

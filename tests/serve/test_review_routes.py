@@ -212,3 +212,24 @@ async def test_sending_a_parent_back_needs_access_to_its_pipeline() -> None:
             assert sent.status_code == 202
             await server.until("r", lambda run: "Pay 100?" in str(run["waiting_for"]))
         assert DESK.hints == [None, NOTE]
+
+
+replies = Pipeline([Step("reply", lambda ctx: f"Hint: {ctx.hint}", needs_approval=True)], "replies")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["inbox", "run"])
+async def test_rejection_removes_an_earlier_note(route: str) -> None:
+    async with served(pipelines={"replies": f"{__name__}:replies"}) as server:
+        await server.submit("replies", run_id="r")
+        path = await waiting(server, "r")
+        for note, removed in (("Be formal.", []), ("Be casual.", ["Be formal."])):
+            body = {"note": note, "remove_notes": removed}
+            if route == "inbox":
+                await server.client.post(path, json={"kind": "reject", **body})
+            else:
+                await server.client.post("/v1/runs/r/reject", json={"step": "reply", **body})
+            path = await waiting(server, "r", other_than=path)
+            item = (await server.client.get(path)).json()
+            assert item["notes"] == [note]
+        assert item["output"]["text"] == "Hint: Be casual."

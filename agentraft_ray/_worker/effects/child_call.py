@@ -410,7 +410,7 @@ class ChildCall(StepCall):
             hint,
             status.index,
             self._history.has_dropped or self._siblings.has_replaced_effects,
-            self._child.note(hint),
+            self._child.notes(hint),
         )
 
     @contextmanager

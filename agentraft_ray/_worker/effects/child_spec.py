@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from agentraft_ray._protocol.messages import Finding, KnownEffect, Replay
-from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Rerun
+from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Note, Rerun
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import Revision, fingerprint_of_child
 from agentraft_ray._worker.versions import child_versions, runs_code, short_digest
@@ -105,11 +105,12 @@ class ChildSpec:
             return Feedback()
         return Feedback(hint, short_digest(hint, rejection and (self.task.parent, rejection)))
 
-    def note(self, hint: str) -> str:
-        """Return the reviewer's note on the calling step if it is meant for this child, or ""."""
-        note = self.replay.note
-        is_only_child = self.hint is None and self.info.name == self.replay.noted_child
-        return note if is_only_child or note in hint or note in (self.hint or "") else ""
+    def notes(self, hint: str) -> tuple[Note, ...]:
+        """Return the reviewers' notes on the calling step that are meant for this child."""
+        notes = self.replay.notes
+        if self.hint is None and self.info.name == self.replay.noted_child:
+            return notes
+        return tuple(it for it in notes if it.text in hint or it.text in (self.hint or ""))
 
     def revision(
         self, earlier: CallRecorded, known: KnownEffect, *, in_fork: bool, replaces: bool = False
@@ -158,7 +159,7 @@ class ChildSpec:
             has_new_hint=bool(is_due and not feedback.blame),
             keeps_hint=bool(is_retry and old and old.feedback and not changed),
             may_skip_effects=known.may_be_skipped,
-            parent_note=self.replay.note,
+            parent_notes=self.replay.notes,
         )
 
     def _outdated_steps(self, earlier: CallRecorded, rerun: Rerun) -> frozenset[str]:

@@ -35,6 +35,14 @@ function annotated({ form, output, candidates }) {
   return form;
 }
 
+// The notes that the next attempt of a step receives. A rejection removes those that are not checked.
+function noteList(notes, legend, isReadOnly = false) {
+  return notes.length > 0 && h("fieldset", { class: "notes" }, h("legend", {}, legend),
+    notes.map((text) => h("label", {}, h("input", { type: "checkbox", value: text, checked: true, disabled: isReadOnly }), " ", text)));
+}
+
+const removedFrom = (list) => (list ? [...list.querySelectorAll("input:not(:checked)")].map(({ value }) => value) : []);
+
 export class ItemCard {
   // `inbox` provides decide(body) and skip().
   constructor(item, inbox) {
@@ -50,13 +58,14 @@ export class ItemCard {
     this.fields = [...answer.querySelectorAll("input, select")];
     draft.answer?.forEach((value, index) => { this.fields[index].value = value; });
     this.listed = wait.effects.length ? new EarlierEffects(wait, this.allows("answer")) : null;
+    this.notes = noteList(item.notes, "If you reject this result, the next attempt receives the checked notes too", !this.allows("reject"));
     this.alert = h("p", { class: "notice", role: "alert", hidden: true });
     this.buttons = h("div", { class: "row" });
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
       item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.earlier(), this.record.element,
-      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), answer,
+      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), answer, this.notes,
       h("footer", {}, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
     this.drawControls();
   }
@@ -94,7 +103,7 @@ export class ItemCard {
       this.listed && h("div", { class: "answers" }, answers),
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
-      this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject"), { class: "danger reject" }),
+      this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject", { remove_notes: removedFrom(this.notes) }), { class: "danger reject" }),
       !this.listed && answers,
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
@@ -128,9 +137,10 @@ export class ItemCard {
 
   async sendBack() {
     const steps = this.item.earlier_steps;
-    const choice = ({ name, output }) => h("label", { class: "earlier-step" },
+    const notes = new Map(steps.map((step) => [step.name, noteList(step.notes, `${step.name} receives the checked notes too`)]));
+    const choice = ({ name, output }) => [h("label", { class: "earlier-step" },
       h("input", { type: "radio", name: "blame", value: name, required: true, checked: steps.length === 1 }),
-      h("div", {}, h("strong", {}, name), h("pre", {}, output.text, output.is_truncated && "…")));
+      h("div", {}, h("strong", {}, name), h("pre", {}, output.text, output.is_truncated && "…"))), notes.get(name)];
     const values = await ask("Send back to an earlier step", [
       h("p", {}, "The step is done again with your note, and so are the steps after it. This item is neither approved nor refused. If one of these steps has already acted, you are asked first."),
       h("fieldset", { class: "earlier-steps" }, h("legend", {}, "Which result is wrong?"), steps.map(choice)),
@@ -138,7 +148,7 @@ export class ItemCard {
     if (!values) return;
     this.note.value = values.note;
     this.saveDraft();
-    this.decide("reject", { blame: values.blame });
+    this.decide("reject", { blame: values.blame, remove_notes: removedFrom(notes.get(values.blame)) });
   }
 
   async release() {
