@@ -356,7 +356,7 @@ async def test_view_shows_a_failed_child_until_its_retry_succeeds() -> None:
         [node] = (await Client(store).view(TASK.id)).graph
         return {child.name: child.status for child in node.children}
 
-    divisors = iter([1, 0, 1])
+    divisors = iter([1, 0, 1, 1])  # The retry repeats the first page too.
     page = Step("page", lambda _: 1 // next(divisors), max_retries=0)
     async with coordinator_for(
         mapping(page, 2, loops=True), store=store, max_retries=0

@@ -328,7 +328,7 @@ async def test_children_that_start_together_get_their_own_replies() -> None:
     async with coordinator_for(fan_out) as coordinator:
         await coordinator.run(TASK)
         assert (await coordinator.retry(TASK.id)).output == ["done", "flaky", "new"]
-    assert sorted(ran) == ["done", "flaky", "flaky", "new"]
+    assert sorted(ran) == ["done", "done", "flaky", "flaky", "new"]
 
 
 def refunding(service: Service, version: str = "", ending: str = "succeeds") -> Pipeline:
