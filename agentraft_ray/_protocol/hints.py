@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
-from operator import attrgetter
 from typing import NamedTuple
 
 from agentraft_ray._protocol.history import REPEAT_NOTICE
@@ -42,16 +41,18 @@ def notes_for(state: RunState, step: int) -> tuple[Note, ...]:
     inherited = state.task.notes if step == state.plan.size - 1 else ()
     if step not in state.decisions.by_step:
         return inherited
-    rejections = [it for it in state.decisions.of(step) if it.kind == "reject"]
+    added: list[tuple[Note, tuple[str, ...]]] = [(note, ()) for note in inherited]
+    rejections = [
+        (Note(it.note, it.at), it.remove_notes)
+        for it in state.decisions.of(step)
+        if it.kind == "reject"
+    ]
     notes: list[Note] = []
-    for item in heapq.merge(inherited, rejections, key=attrgetter("at")):
-        if isinstance(item, Note):
-            new = item
-        else:
-            new = Note(item.note, item.at)
-            notes = [note for note in notes if note.text not in item.remove_notes]
-        if new.text.strip():  # A repeated note becomes the newest one.
-            notes = [*(note for note in notes if note.text != new.text), new]
+    for new, removed in heapq.merge(added, rejections, key=lambda change: change[0].at):
+        # A repeated note becomes the newest one.
+        notes = [note for note in notes if note.text not in (*removed, new.text)]
+        if new.text.strip():
+            notes.append(new)
     return tuple(notes)
 
 

@@ -296,7 +296,7 @@ class StepRecorder:
         if self._takes_hint is None:
             openings = await rejected_openings(self._journal)
             # A fork has the reviewer's note, but not the rejected calls.
-            has_note = bool(self._journal.replay.note)
+            has_note = bool(self._journal.replay.notes)
             self._takes_hint = is_one_conversation(openings) if openings else has_note
         return self._takes_hint
 
