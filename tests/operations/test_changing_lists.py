@@ -124,6 +124,7 @@ class Payables:
             if result.status != "waiting":
                 break
             wait = (await coordinator.client.waits(run_id))[0]
+            assert wait.about == "output" or wait.step != "read", (self.story, wait.question)
             if wait.about == "output":
                 await coordinator.accept(wait.run_id, wait.step, note="The list is right.")
             else:

@@ -119,6 +119,7 @@ class Accounting:
         self._execution = history.execution
         self._scope = scope
         self._call = call
+        self._asked: set[str] = set()
 
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
@@ -220,21 +221,25 @@ class Accounting:
         """Return True if a human has let an effect stand beside this call, or beside an output."""
         call = self._call
         subject = (call.id, call.content) if call else (b"", b"")
-        for answer in reversed(self._catalog.answers_about(effect.ref)):
+        answers = self._catalog.answers_about(effect.ref)
+        for answer in reversed(answers):
             if answer.kind == "continue" and (answer.call, answer.content) == subject:
                 return True
-            if answer.kind == "same" and call is None:  # The effect has been in use again since.
+            # The effect has been in use again since. Answers of different steps have no order, so
+            # an answer that was given just now counts in any case.
+            if answer.kind == "same" and call is None and effect.ref.id not in self._asked:
                 break
         return False
 
     async def _abandoned(self) -> list[StartedEffect]:
         """Return the effects that one child has left to another, which has since given them up."""
         history = self._history
+        children = {it.id for it in history.known.values() if it.is_due}
         passed_on = [
             answer.effect
             for decision in self._catalog.decided.decisions
             if (answer := decision.effect) and answer.kind == "same" and answer.effect.via
-            if answer.call in history.known or answer.effect.via[0] in history.known
+            if answer.call in children or answer.effect.via[0] in children
         ]
         if not passed_on:
             return []
@@ -242,7 +247,7 @@ class Accounting:
             abandoned_effects,
             run_id=self._execution.host.ctx.run_id,
             passed_on=passed_on,
-            dropped={it for it in history.known if not history.has_requested(it)},
+            dropped={it for it in children if not history.has_requested(it)},
         )
         return [it for it in await self._execution.use_logs(read) if it.stands]
 
@@ -334,6 +339,7 @@ class Accounting:
         subject = (call.id, call.content) if call else ()
         about = (b"earlier", *subject, *sorted(effect.ref.id.encode() for effect in effects))
         await self._execution.ask_or_fail(self._scope, about, question)
+        self._asked.update(effect.ref.id for effect in effects)
         await self._history.refresh()
         return True
 
