@@ -76,7 +76,7 @@ class Payables:
                 raise OutputRejected("The list differs from the orders.", blame="read")
             return ctx.outputs["pay"]
 
-        return coordinator_for(read, Step("pay", self._pay), book, limits={"replay_idle_s": 0.01})
+        return coordinator_for(read, Step("pay", self._pay), book, limits={"_replay_idle_s": 0.01})
 
     async def _pay(self, ctx: StepContext) -> list[str]:
         lines = list(enumerate(ctx.outputs["read"]))
