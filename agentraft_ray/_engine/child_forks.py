@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
+from agentraft_ray._protocol.effect_answers import with_sources
 from agentraft_ray._protocol.kept_outputs import kept_outputs
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.records import BLAME, HUMAN, HumanDecision, Rerun, StepCommitted
@@ -33,9 +34,10 @@ async def fork_child(
     changed = set[int]()
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
-    if not task.note and origin.task.note in revision.parent_note:  # It has not been replaced.
-        task = replace(task, note=origin.task.note)
-    has_new_note = child.note not in ("", origin.task.note)  # It needs no retry.
+    if not task.notes:  # Keep the notes that no reviewer has removed since.
+        remaining = tuple(it for it in origin.task.notes if it in revision.parent_notes)
+        task = replace(task, notes=remaining)
+    has_new_note = child.notes not in ((), origin.task.notes)  # It needs no retry.
     # A rollback of the last step keeps its stage and its used retries.
     is_revised = (
         revision.has_new_hint
@@ -54,10 +56,10 @@ async def fork_child(
         else:  # The changed steps have no output that can be checked.
             at = plan.roots[0]
             changed = set(range(plan.size))
-        task = replace(task, hint=origin.task.hint, note=origin.task.note)
+        task = replace(task, hint=origin.task.hint, notes=origin.task.notes)
     elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:
-            task = replace(task, hint=origin.task.hint, note=task.note or origin.task.note)
+            task = replace(task, hint=origin.task.hint, notes=task.notes or origin.task.notes)
         done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
         changed = {
             step
@@ -79,7 +81,12 @@ async def fork_child(
         return False
 
     async def amend(own: tuple[HumanDecision, ...]) -> tuple[HumanDecision, ...]:
-        own += tuple(replace(decision, step=0) for decision in revision.undone)
+        committed = filter(origin.is_committed, range(origin.plan.size))
+        outputs = [origin.source(step, origin.output_digest(step)) for step in committed]
+        known = {decision.id for decision in own}
+        undone = [origin.with_sources(it) for it in revision.undone]
+        undone += [with_sources(it, outputs) for it in revision.led_to if it.id not in known]
+        own += tuple(replace(decision, step=0) for decision in undone)
         return await decisions_for_child(logs, child.task.parent, child.replaced, plan, own)
 
     async with Owner(logs.store, compiled.limits.lease_ttl_s, "client-") as owner:

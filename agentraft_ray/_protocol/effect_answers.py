@@ -24,11 +24,12 @@ from agentraft_ray._util.identity import digest, digest_of_parts
 __all__ = [
     "answers_to",
     "as_decision",
+    "child_source",
     "current_id",
     "selected",
     "selection_problem",
-    "step_key_id",
     "undoing",
+    "with_sources",
 ]
 
 _NO_OUTPUT = Payload(digest(b""), 0, b"")
@@ -42,9 +43,17 @@ def current_id(effect_id: bytes, undone: Container[bytes]) -> bytes:
     return effect_id
 
 
-def step_key_id(step: str) -> bytes:
-    """Return the id under which the use of a step's first idempotency key counts as an effect."""
-    return digest_of_parts(b"idempotency key", step.encode())[:16]
+def child_source(child_id: bytes, result: bytes) -> bytes:
+    """Return the digest under which the result of a child run counts as the source of an effect."""
+    return digest_of_parts(child_id, result)[:16]
+
+
+def with_sources(decision: HumanDecision, sources: Iterable[bytes]) -> HumanDecision:
+    """Return the decision that undoes an effect, with further `EffectAnswer.sources`."""
+    answer = decision.effect
+    assert answer is not None
+    united = tuple(sorted({*answer.sources, *sources}))
+    return replace(decision, effect=replace(answer, sources=united))
 
 
 def selected(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
@@ -73,8 +82,6 @@ def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answ
                 f"the outcome of {effect.call.name!r} is unknown, and must be resolved first. Let "
                 "the run continue without marking it, and answer whether it has happened."
             )
-        if answer == "same" and effect.kind != "effect":
-            return f"the idempotency key of step {effect.call.name!r} has no result to pass on."
     return ""
 
 

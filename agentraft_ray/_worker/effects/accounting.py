@@ -17,7 +17,6 @@ from agentraft_ray._protocol.effect_questions import (
     MAX_LISTED_EFFECTS,
     differing,
     earlier_effect_question,
-    removed_key_question,
     unknown_effect_question,
 )
 from agentraft_ray._protocol.messages import FindEffect, KnownEffect
@@ -28,7 +27,12 @@ from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.scopes import Scope
-from agentraft_ray.checkpoint._log.listed_effects import listed, outermost, shown_arguments
+from agentraft_ray.checkpoint._log.listed_effects import (
+    abandoned_effects,
+    listed,
+    outermost,
+    shown_arguments,
+)
 from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.checkpoint._log.traces import StartedEffect
 
@@ -115,6 +119,7 @@ class Accounting:
         self._execution = history.execution
         self._scope = scope
         self._call = call
+        self._asked: set[str] = set()
 
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
@@ -170,18 +175,6 @@ class Accounting:
             for known in await self._unaccounted():
                 await history.waive(known)
 
-    async def begin(self, removed_keys: Sequence[int]) -> None:
-        """Ask about the keys of removed steps, before a renamed step can act with another key."""
-        catalog = self._catalog
-        while keys := [
-            listed(key)
-            for key in await catalog.keys(removed_keys)
-            if not catalog.answers_about(key.ref)
-        ]:
-            about = (b"removed", *(key.ref.id.encode() for key in keys))
-            await self._execution.ask_or_fail(self._scope, about, removed_key_question(keys))
-            await self._history.refresh()
-
     async def finish(self) -> None:
         """Ask about the effects that a step has returned without, and give them up.
 
@@ -218,20 +211,45 @@ class Accounting:
             if not known.may_be_skipped
             for effect in effects
         ]
-        if (call := self._call) is not None and not call.is_child:
+        if (call := self._call) is None:
+            found += await self._abandoned()
+        elif not call.is_child:
             found += await self.similar(call) + await self._renamed(call)
-            found += await self._doubtful_keys()
-        if not found:
-            return []
-        subject = ("continue", call.id, call.content) if call else ("continue", b"", b"")
-        return [
-            effect
-            for effect in {it.ref.id: it for it in found}.values()
-            if all(
-                (it.kind, it.call, it.content) != subject
-                for it in self._catalog.answers_about(effect.ref)
-            )
+        return [it for it in {it.ref.id: it for it in found}.values() if not self._is_kept(it)]
+
+    def _is_kept(self, effect: StartedEffect) -> bool:
+        """Return True if a human has let an effect stand beside this call, or beside an output."""
+        call = self._call
+        subject = (call.id, call.content) if call else (b"", b"")
+        answers = self._catalog.answers_about(effect.ref)
+        for answer in reversed(answers):
+            if answer.kind == "continue" and (answer.call, answer.content) == subject:
+                return True
+            # The effect has been in use again since. Answers of different steps have no order, so
+            # an answer that was given just now counts in any case.
+            if answer.kind == "same" and call is None and effect.ref.id not in self._asked:
+                break
+        return False
+
+    async def _abandoned(self) -> list[StartedEffect]:
+        """Return the effects that one child has left to another, which has since given them up."""
+        history = self._history
+        children = {it.id for it in history.known.values() if it.is_due}
+        passed_on = [
+            answer.effect
+            for decision in self._catalog.decided.decisions
+            if (answer := decision.effect) and answer.kind == "same" and answer.effect.via
+            if answer.call in children or answer.effect.via[0] in children
         ]
+        if not passed_on:
+            return []
+        read = partial(
+            abandoned_effects,
+            run_id=self._execution.host.ctx.run_id,
+            passed_on=passed_on,
+            dropped={it for it in children if not history.has_requested(it)},
+        )
+        return [it for it in await self._execution.use_logs(read) if it.stands]
 
     async def similar(self, call: NewCall) -> list[StartedEffect]:
         """Return the effects that the call may repeat, even if they are accounted for."""
@@ -249,12 +267,7 @@ class Accounting:
                 and self._may_repeat(call, known, effect)
             ]
         if history.follows_dropped:
-            found += [
-                effect
-                for effect in await catalog.dropped()
-                if effect.stands
-                and (call.equals(effect) or (call.resembles(effect) and effect.action.is_kept))
-            ]
+            found += [it for it in await catalog.dropped() if it.stands and call.resembles(it)]
         return found
 
     async def _renamed(self, call: NewCall) -> list[StartedEffect]:
@@ -305,25 +318,6 @@ class Accounting:
         )
         return not (is_seen and is_plain)
 
-    async def _doubtful_keys(self) -> list[StartedEffect]:
-        """Return the step's key if one of its undone effects may have used it without a trace."""
-        catalog = self._catalog
-        step = self._execution.host.ctx.step_name
-        undone_at = [
-            decision.at
-            for decision in (catalog.decided.decisions if catalog.undone else ())
-            if (answer := decision.effect)
-            and (answer.kind, answer.effect.lineage) == ("undone", catalog.lineage)
-            and answer.effect.step == step
-        ]
-        return [
-            key
-            for key in (await catalog.keys() if undone_at else ())
-            if key.ref.step == step
-            and key.record.at < max(undone_at)
-            and not (key.within or catalog.answers_about(key.ref))
-        ]
-
     # --- the questions ---
 
     async def _ask(self) -> bool:
@@ -345,6 +339,7 @@ class Accounting:
         subject = (call.id, call.content) if call else ()
         about = (b"earlier", *subject, *sorted(effect.ref.id.encode() for effect in effects))
         await self._execution.ask_or_fail(self._scope, about, question)
+        self._asked.update(effect.ref.id for effect in effects)
         await self._history.refresh()
         return True
 
@@ -361,16 +356,16 @@ class Accounting:
         return min(alike, key=lambda effect: len(differing(listed(effect).call, shown)))
 
     async def _parts(self) -> list[StartedEffect]:
-        """Return the effects and keys that may be part of an earlier effect."""
+        """Return the effects that may be part of an earlier effect."""
         history = self._history
         catalog = self._catalog
-        found = await catalog.keys()
+        found: list[StartedEffect] = []
         for known in list(history.known.values()):
             if known.outer or (known.is_child and not history.has_requested(known.id)):
                 found += await catalog.effects_of(known)
         if history.follows_dropped:
             found += await catalog.dropped()
-        return [effect for effect in found if effect.may_be_nested]
+        return [effect for effect in found if effect.within]
 
     async def _stop_dropped_children(self) -> None:
         """Stop the children that no step waits for, so that the list of their effects is final."""

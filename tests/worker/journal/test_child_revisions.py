@@ -123,7 +123,7 @@ async def test_hint_reaches_only_child_and_children_given_it(
     pages, check = Pages(), positive() if is_own_check else None
     result = await run(mapping(pages.step(), count, hints=hints, verifier=check), total("read"))
     assert (result.success, pages.hinted) == (bool(hinted), hinted)
-    assert len({ctx.idempotency_key for ctx in pages.calls}) == count
+    assert len({ctx.keys_of or ctx.run_id for ctx in pages.calls}) == count
 
 
 @pytest.mark.parametrize(("blame", "right_from"), [("read", 1), ("read/1", 1), ("read/1", 9)])
@@ -356,7 +356,7 @@ async def test_view_shows_a_failed_child_until_its_retry_succeeds() -> None:
         [node] = (await Client(store).view(TASK.id)).graph
         return {child.name: child.status for child in node.children}
 
-    divisors = iter([1, 0, 1])
+    divisors = iter([1, 0, 1, 1])  # The retry repeats the first page too.
     page = Step("page", lambda _: 1 // next(divisors), max_retries=0)
     async with coordinator_for(
         mapping(page, 2, loops=True), store=store, max_retries=0
