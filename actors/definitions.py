@@ -23,7 +23,7 @@ import msgspec
 from agentraft_ray._engine.definitions import Definition, step_modules
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
-from agentraft_ray._util.source_digests import is_application, source_digests
+from agentraft_ray._util.source_digests import is_application, reduced_code, source_digests
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray._worker.versions import step_versions
@@ -60,6 +60,8 @@ def pickled(value: Any, modules: set[str] | None = None) -> bytes:
         def reducer_override(self, obj: Any) -> Any:
             if type(obj) is _MISSING:  # This sentinel is compared by identity.
                 return "MISSING"
+            if type(obj) is types.CodeType:
+                return reduced_code(obj)
             if type(obj).__module__.startswith("pydantic_core") and type(obj).__name__ in {
                 "SchemaValidator",
                 "SchemaSerializer",

@@ -23,7 +23,12 @@ from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.checkpoint._log.run_log import changed_between
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    FingerprintMismatch,
+    InvalidConfig,
+    StoreUnavailable,
+)
 
 __all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]
 
@@ -173,10 +178,15 @@ class LoadedPipelines:
         found = self._known.get(identity)
         return None if found is None else self._used(found)
 
-    def latest(self, fingerprint: bytes) -> LoadedPipeline | None:
-        """Return the most recently used pipeline with this fingerprint, or None."""
+    def latest(self, admitted: Plan) -> LoadedPipeline | None:
+        """Return the most recently used pipeline that can continue a run, or None.
+
+        A pipeline with the run's own checks is preferred.
+        """
         known = chain(reversed(self._recent.values()), list(self._known.values()))
-        return next((hosted for hosted in known if hosted.fingerprint == fingerprint), None)
+        able = [hosted for hosted in known if hosted.plan.continues(admitted)]
+        own = [hosted for hosted in able if hosted.plan.definition_id == admitted.definition_id]
+        return next(iter(own or able), None)
 
     def definition(self, identity: bytes) -> bytes | None:
         """Return the encoded definition of a loaded pipeline, or None if it is not loaded."""
@@ -198,22 +208,29 @@ class LoadedPipelines:
             hosted.identity not in self._known
             and not decode(hosted.definition, PickledDefinition).value
         ):
-            await store_definition(self._store, hosted.fingerprint, hosted.definition)
+            await store_definition(self._store, hosted.plan.definition_id, hosted.definition)
         self._add(hosted)
 
     async def find(self, admitted: Plan) -> LoadedPipeline:
-        """Return the latest pipeline that matches the plan in a run's log.
+        """Return a pipeline that can continue a run, with the run's own checks if possible.
 
-        The definition is read from the store if no matching pipeline is loaded.
+        The run's definition is read from the store unless such a pipeline is loaded.
 
         Raises:
             FingerprintMismatch: The pipeline is unknown, cannot be loaded, or has changed.
         """
-        fingerprint = admitted.fingerprint
-        found = self.latest(fingerprint)
-        if found is not None:
+        found = self.latest(admitted)
+        if found is not None and found.plan.definition_id == admitted.definition_id:
             return found
-        definition = await definition_in(self._store, fingerprint)
+        try:
+            return await self._stored(admitted)
+        except (FingerprintMismatch, InvalidConfig):
+            if found is None:
+                raise
+            return found
+
+    async def _stored(self, admitted: Plan) -> LoadedPipeline:
+        definition = await definition_in(self._store, admitted.definition_id)
         if definition is None:
             raise FingerprintMismatch(
                 "The run's pipeline has no import path and is no longer loaded on the cluster. "
@@ -230,7 +247,7 @@ class LoadedPipelines:
                 f"The run's pipeline {path!r} cannot be loaded on the cluster: "
                 f"{type(error).__name__}: {error}"
             ) from error
-        if hosted.fingerprint != fingerprint:
+        if not hosted.plan.continues(admitted):
             changed = changed_between(admitted, hosted.plan)
             raise FingerprintMismatch(
                 f"Pipeline {path!r} has changed since the run was created: {changed}. Restore the "

@@ -144,7 +144,7 @@ class VerifierActor(RequestActor):
                 checked,
                 limits=limits,
                 only=command.only,
-                standing=command.standing,
+                standing=command.standing if command.is_stored else None,
             )
 
     async def _permit(

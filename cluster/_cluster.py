@@ -98,7 +98,7 @@ class Cluster:
         self._owns_ray = owns_ray
         self._leave_fleet: Callable[[], None] = lambda: None
         self._closing = threading.RLock()
-        # The most recently wrapped definition for each fingerprint.
+        # The most recently wrapped definition for each fingerprint, and for each `definition_id`.
         self._definitions: dict[bytes, bytes] = {}
 
     # --- Lifecycle ---
@@ -389,13 +389,14 @@ class Cluster:
     async def _prepare(self, compiled: CompiledPipeline) -> None:
         """Check that the deployment can run a pipeline as this program has it."""
         definition = compiled.definition
-        if self._definitions.get(compiled.plan.fingerprint) != definition:
+        if self._definitions.get(compiled.plan.definition_id) != definition:
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
             if changed := await changed_sources(self._client.controller, compiled):
                 raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
+        self._definitions[compiled.plan.definition_id] = definition
         if compiled.engines:
             await runtime_threads.run(
                 require_models, self._deployment.fleet, compiled.engines, compiled.verifiers
@@ -454,9 +455,10 @@ class Cluster:
 
     async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self.cipher).admitted_plan(run_id)
-        known = self._definitions.get(plan.fingerprint)
-        if known is None and (stored := await definition_in(self._store, plan.fingerprint)):
+        known = self._definitions.get(plan.definition_id)
+        if known is None and (stored := await definition_in(self._store, plan.definition_id)):
             known = encode(stored)
+        known = known or self._definitions.get(plan.fingerprint)
         if known is None:
             raise FingerprintMismatch(
                 f"The pipeline of run {run_id} has no import path, so this program cannot load "

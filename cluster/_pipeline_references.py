@@ -15,6 +15,7 @@ from agentraft_ray._engine.definitions import (
     importable_part,
     store_definition,
 )
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
@@ -55,9 +56,9 @@ def load_pipeline(
     return load_compiled(encode(definition_of(path, verifier or None, settings or RunSettings())))
 
 
-async def keep(store: RunStore, known: CompiledPipeline) -> None:
-    """Record a pipeline's import path in the store, so that others can resume its runs."""
-    await store_definition(store, known.plan.fingerprint, known.definition)
+async def keep(store: RunStore, known: CompiledPipeline, admitted: Plan | None = None) -> None:
+    """Record a pipeline's import path, so that others can resume its runs or those of a plan."""
+    await store_definition(store, (admitted or known.plan).definition_id, known.definition)
 
 
 async def pipeline_of_run(
@@ -73,20 +74,17 @@ async def pipeline_of_run(
         FingerprintMismatch: The pipeline is unknown or has changed.
     """
     admitted = await logs.admitted_plan(run_id)
-    stored = await definition_in(logs.store, admitted.fingerprint)
+    stored = await definition_in(logs.store, admitted.definition_id)
     try:
         found = _recorded(run_id, stored)
     except (FingerprintMismatch, InvalidConfig):
         for other in others:
-            if other.plan.fingerprint == admitted.fingerprint:
-                await keep(logs.store, other)
+            if other.plan.continues(admitted):
+                await keep(logs.store, other, admitted)
                 return other
         raise
     # A finished run is read from its log, so a changed pipeline does not matter.
-    if (
-        found.plan.fingerprint != admitted.fingerprint
-        and (await logs.meta(run_id)).status != "finished"
-    ):
+    if not found.plan.continues(admitted) and (await logs.meta(run_id)).status != "finished":
         raise FingerprintMismatch(
             f"Pipeline {importable_part(found).pipeline!r} has changed since run {run_id} was "
             f"created: {changed_between(admitted, found.plan)}. Restore the original pipeline, or "

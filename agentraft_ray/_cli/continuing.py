@@ -93,14 +93,14 @@ class DecidedRuns:
         """
         client = self._client
         if not (name := batch_of(run_id)):
-            fingerprint = (await client.logs.admitted_plan(run_id)).fingerprint
-            if await is_ambiguous(client.store, fingerprint):
+            admitted = await client.logs.admitted_plan(run_id)
+            if await is_ambiguous(client.store, admitted.definition_id):
                 raise InvalidConfig(
                     "Several pipelines have its name and steps. Use the run's own program, or "
                     "`agentraft resume --pipeline`."
                 )
-            compiled = await self._load(await definition_in(client.store, fingerprint))
-            if compiled and compiled.plan.fingerprint != fingerprint:
+            compiled = await self._load(await definition_in(client.store, admitted.definition_id))
+            if compiled and not compiled.plan.continues(admitted):
                 raise InvalidConfig("Its pipeline has changed.")
             return compiled
         head = await BatchTable(client.logs, name).head()

@@ -157,7 +157,7 @@ def as_ctrl_c(number: signal.Signals) -> Iterator[None]:
 async def check_recorded_pipeline(client: Client, run_id: str) -> None:
     """Raise FingerprintMismatch if a fork of this run could not run without --pipeline."""
     found = await pipeline_of_run(client.logs, run_id, _configured_pipelines())
-    if found.plan.fingerprint != (await client.logs.admitted_plan(run_id)).fingerprint:
+    if not found.plan.continues(await client.logs.admitted_plan(run_id)):
         raise FingerprintMismatch(
             f"The pipeline of run {run_id} has changed. To use its current code, pass "
             "--pipeline package.module:attribute.",

@@ -49,7 +49,7 @@ async def fork_child(
         kept = kept_outputs(origin, plan, (), [step.name for step in plan.spec.block], on_reject)
         if kept is not None:
             at = plan.require_index(kept.first_missing(plan), child.run_id)
-        elif origin.plan.fingerprint == plan.fingerprint and not origin.started_children:
+        elif origin.plan.definition_id == plan.definition_id and not origin.started_children:
             return False
         else:  # The changed steps have no output that can be checked.
             at = plan.roots[0]

@@ -1,4 +1,4 @@
-"""Pipeline definitions, which let other processes load a pipeline by its fingerprint."""
+"""Pipeline definitions, which let other processes load a pipeline by its `definition_id`."""
 
 from __future__ import annotations
 
@@ -59,18 +59,18 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
         return Definition(pipeline, verifier, settings, in_script(pipeline, verifier))
 
 
-def document_name(fingerprint: bytes) -> str:
-    """Return the store key of the definition with this fingerprint."""
-    return f"definition:{fingerprint.hex()}"
+def document_name(definition_id: bytes) -> str:
+    """Return the store key of the definition with this id."""
+    return f"definition:{definition_id.hex()}"
 
 
-async def definition_in(store: RunStore, fingerprint: bytes) -> Definition | None:
+async def definition_in(store: RunStore, definition_id: bytes) -> Definition | None:
     """Return a pipeline's stored definition, or None if it is missing or invalid.
 
     Raises:
         StoreError: The store cannot be read.
     """
-    return _decoded(await store.document(document_name(fingerprint)))
+    return _decoded(await store.document(document_name(definition_id)))
 
 
 def _decoded(data: bytes | None) -> Definition | None:
@@ -81,10 +81,10 @@ def _decoded(data: bytes | None) -> Definition | None:
 
 
 async def store_definition(
-    store: RunStore, fingerprint: bytes, data: bytes, *, replaces: bool = True
+    store: RunStore, definition_id: bytes, data: bytes, *, replaces: bool = True
 ) -> None:
-    """Store an encoded definition, and note if its fingerprint has had another import path."""
-    name = document_name(fingerprint)
+    """Store an encoded definition, and note if its id has had another import path."""
+    name = document_name(definition_id)
     if (stored := await store.document(name)) == data:
         return
     old = _decoded(stored)
@@ -95,9 +95,9 @@ async def store_definition(
         await store.put_document(name, data)
 
 
-async def is_ambiguous(store: RunStore, fingerprint: bytes) -> bool:
-    """Return True if pipelines with different import paths have had this fingerprint."""
-    return await store.document(document_name(fingerprint) + _AMBIGUOUS) is not None
+async def is_ambiguous(store: RunStore, definition_id: bytes) -> bool:
+    """Return True if pipelines with different import paths have had this id."""
+    return await store.document(document_name(definition_id) + _AMBIGUOUS) is not None
 
 
 def step_modules(pipeline: Pipeline) -> list[str]:
@@ -146,7 +146,7 @@ class DefinitionRecorder:
             # Ignore a full store, so that its runs can still be read.
             with contextlib.suppress(StoreFull):
                 data = msgspec.msgpack.encode(definition)
-                await store_definition(store, self._plan.fingerprint, data, replaces=False)
+                await store_definition(store, self._plan.definition_id, data, replaces=False)
         self._is_done = True
 
     def _definition(self) -> Definition | None:

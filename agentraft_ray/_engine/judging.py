@@ -92,7 +92,7 @@ async def verify_output(
     *,
     limits: LimitScope | None,
     only: Members | None = None,
-    standing: tuple[str, ...] = (),
+    standing: tuple[str, ...] | None = None,
 ) -> VerificationResult | None:
     """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
 
@@ -101,11 +101,11 @@ async def verify_output(
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
     other verifier, return None. With `only`, return the findings of these members, or None.
-    The members in `standing` do not run.
+    For a stored output, `standing` has the ids of the members that do not run.
     """
     verifier = compiled.verifier_of(step)
     spending = Spending()
-    if standing:
+    if standing is not None:
         verifier = compiled.new_verifier_of(step, standing)
     priced = pipeline_prices.set(compiled.prices)
     limited = current_limits.set(limits)
@@ -237,7 +237,7 @@ async def judge(
         hosted.checked,
         limits=limits,
         only=command.only,
-        standing=command.standing,
+        standing=command.standing if command.is_stored else None,
     )
 
 

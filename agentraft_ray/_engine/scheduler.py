@@ -148,6 +148,7 @@ class ActiveRun:
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.machine.sources = hosted.sources
+        self.machine.host_plan = hosted.plan
         self.is_metered = bool(self.batch or limits_spending(self.machine))
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
@@ -350,7 +351,7 @@ class _UnreadTrace(Sequence[TracedCall]):
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
-    if command.output.data is None or command.previous or command.only or command.standing:
+    if command.output.data is None or command.previous or command.only or command.is_stored:
         return None
     hosted = run.hosted
     step = command.step

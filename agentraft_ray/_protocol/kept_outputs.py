@@ -11,9 +11,8 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.plan import Plan, identifying_part
 from agentraft_ray._protocol.records import CheckRequested, OnReject, Record, StepCommitted
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._util.members import member_ids
 
-__all__ = ["KeptOutputs", "kept_outputs"]
+__all__ = ["KeptOutputs", "has_other_checks", "kept_outputs"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +47,7 @@ class KeptOutputs:
             if old is None or name not in self.steps:
                 continue
             if name in self.checked or not origin.is_committed(old):
-                request = _request(origin, records, old, _verifiers(plan, step))
+                request = _request(origin, records, old, frozenset(plan.checks(step)))
                 verdict = request.certificate and replace(request.certificate, step=step)
                 replays = name in self.replayed
                 found.append(
@@ -91,10 +90,11 @@ def kept_outputs(
         pending = origin.checks.get(index)
         replays = index in with_children and (
             spec.name in parents
-            or old.policies.verifier != plan.policies.verifier
+            or {*old.policies.checks} != {*plan.policies.checks}
+            or not {*plan.policies.checks} <= {*origin.output_checks(index)}
             or (pending is not None and pending.request.replays)
         )
-        is_checked = replays or pending or old.verifiers(index) != plan.verifiers(step)
+        is_checked = replays or pending or has_other_checks(origin, index, plan, step)
         if not _has_output(origin, index) or (is_checked and step in plan.covered):
             continue
         if replays and (spec.votes or not origin.has_commit(index)):
@@ -110,6 +110,12 @@ def kept_outputs(
     return KeptOutputs(frozenset(kept), frozenset(checked), frozenset(replayed), on_reject)
 
 
+def has_other_checks(origin: RunState, index: int, plan: Plan, step: int) -> bool:
+    """Return True if the plan or the latest verdict of a step of `origin` has other checks."""
+    wanted = plan.checks(step)
+    return wanted != origin.plan.checks(index) or wanted != origin.output_checks(index)
+
+
 def _has_later_check(
     origin: RunState, plan: Plan, edited: Collection[str], parents: Collection[str]
 ) -> bool:
@@ -119,7 +125,7 @@ def _has_later_check(
         name = plan.step(step).name
         if index is None or name in edited or _has_output(origin, index):
             continue
-        if name in parents or origin.plan.verifiers(index) != plan.verifiers(step):
+        if name in parents or has_other_checks(origin, index, plan, step):
             return True
     return False
 
@@ -154,7 +160,7 @@ def _found_wrong(origin: RunState, plan: Plan) -> set[str]:
         index = origin.plan.index_of(plan.name(step))
         if index is None or not origin.is_committed(index):
             return True
-        return origin.plan.verifiers(index) != plan.verifiers(step)
+        return has_other_checks(origin, index, plan, step)
 
     names = set(map(origin.plan.name, origin.steps_to_redo()))
     for decision in origin.objections():
@@ -174,15 +180,11 @@ def _has_output(state: RunState, step: int) -> bool:
     return not any(it.kind == "reject" and it.at >= proposal.at for it in state.decisions.of(step))
 
 
-def _verifiers(plan: Plan, step: int) -> frozenset[str]:
-    return frozenset().union(*map(member_ids, plan.verifiers(step)))
-
-
 def _request(
     origin: RunState, records: Sequence[Record], step: int, wanted: frozenset[str]
 ) -> CheckRequested:
     """Return the request for a step of `origin`, whose output needs the `wanted` verifiers."""
-    known = _verifiers(origin.plan, step)
+    known = frozenset(origin.output_checks(step))
     proposal = origin.of(step).proposal
     if origin.is_committed(step):
         commit = records[origin.position(step)]

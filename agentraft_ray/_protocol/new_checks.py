@@ -42,7 +42,8 @@ def with_standing(request: CheckRequested, new: VerificationResult) -> Verificat
     earlier = request.certificate
     if earlier is None or new.kind is VerdictKind.FAULT:
         return new
-    standing = {*request.passed, *request.undecided}
+    # A score belongs to an identity, with which the id of a member starts.
+    standing = {key.partition(".")[0] for key in (*request.passed, *request.undecided)}
     scores = {name: score for name, score in earlier.member_scores if name in standing}
     score = max([score_of(new), *scores.values()])
     members = (*scores.items(), *new.member_scores)

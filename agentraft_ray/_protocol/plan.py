@@ -7,6 +7,7 @@ that produced it. The plan's digest is the pipeline's fingerprint. A repeated bl
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Literal, NamedTuple
@@ -93,6 +94,9 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
             same prompt as the run. The fingerprint omits it.
         placeholders: The names in the step's template, which are the default inputs of a trained
             classifier. The fingerprint omits them.
+        checks: The ids of the members of the step's own verifier, and of its type's validators.
+            The fingerprint omits them.
+        check_names: The names of the step's checks, including the pipeline's. See `Plan.continues`.
     """
 
     name: str
@@ -116,6 +120,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     is_certified: bool = False
     prompts: tuple[tuple[str, str, str], ...] = ()
     placeholders: tuple[str, ...] = ()
+    checks: tuple[str, ...] = ()
+    check_names: tuple[str, ...] = ()
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -163,12 +169,13 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     """The settings that apply to a whole run. Durations are in seconds.
 
     Attributes:
-        verifier: The identity of the pipeline's verifier.
+        verifier: The identity of the pipeline's verifier without its checks.
+        checks: The ids of the members of that verifier. The fingerprint omits them.
         breaker: Whether attempts need a permit from a circuit breaker.
         host_times_steps: Whether the host enforces step timeouts, from each step's actual start.
         keep_rejected: Whether rejected outputs are stored as blobs. The log has only their digests.
-        step_verifiers: The identity of each step's own verifier ("" for none), or () if no step has
-            one.
+        step_verifiers: The identity of each step's own verifier without its checks, or () if no
+            step has a judge.
         on_undecided: Whether to "ask" a human or "fail" the run when verifiers cannot decide.
         outage_timeout_s: How long to keep retrying an unavailable service.
     """
@@ -193,6 +200,7 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     step_verifiers: tuple[str, ...] = ()
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
+    checks: tuple[str, ...] = ()
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
@@ -214,8 +222,9 @@ class Plan:
     Steps are identified by their positions, from 0 to `size - 1`.
 
     Attributes:
-        fingerprint: A digest of the steps' names, edges, goals, schemas, versions and verifiers. It
-            covers neither code nor timing settings.
+        fingerprint: A digest of the steps' names, edges, goals, schemas, versions and judges. It
+            covers neither code nor checks nor timing settings.
+        definition_id: A digest of the fingerprint and the checks.
         roots: The steps without parents.
         covered: The steps with an error bound, and their ancestors.
         standards: The goal digest and policy digest of each step in the block.
@@ -237,6 +246,8 @@ class Plan:
             step.parents == ((k - 1,) if k else ()) for k, step in enumerate(spec.block)
         )
         self.fingerprint = fingerprint_of(spec)
+        self._checks = tuple((*spec.policies.checks, *step.checks) for step in spec.block)
+        self.definition_id = digest_of_parts(self.fingerprint, ascii(self._checks).encode())
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         certified = [k for k, step in enumerate(spec.block) if step.is_certified]
         self.covered = frozenset(certified).union(*map(self.ancestors, certified))
@@ -287,15 +298,30 @@ class Plan:
         """Return the digest of the goal that the step's outputs are verified against."""
         return self.standards[index % self.width][0]
 
-    def verifiers(self, index: int) -> tuple[str, str]:
-        """Return the identities of the pipeline's verifier and of the step's own ("" for none)."""
-        own = self.policies.step_verifiers
-        return self.policies.verifier, own[index % self.width] if own else ""
+    def checks(self, index: int) -> tuple[str, ...]:
+        """Return the ids of all members of a step's verifiers, starting with the pipeline's."""
+        return self._checks[index % self.width]
+
+    def continues(self, admitted: Plan) -> bool:
+        """Return True if this plan may continue a run. It may have changed and further checks."""
+        return self.fingerprint == admitted.fingerprint and not self.lacking_checks(admitted)
+
+    def lacking_checks(self, admitted: Plan) -> dict[str, list[str]]:
+        """Return the names of the checks that only `admitted` has, by the name of their step."""
+        if self.definition_id == admitted.definition_id:
+            return {}
+        present = {step.name: step.check_names for step in self._block}
+        return {
+            step.name: sorted(lacking)
+            for step in admitted.spec.block
+            if (lacking := Counter(step.check_names) - Counter(present.get(step.name, ())))
+            and step.name in present
+        }
 
     def policy_digest(self, index: int, verifier: str) -> bytes:
         """Return the digest of the step's verification policy.
 
-        The policy consists of the verifiers, the criticality and the output schema. `verifier` is
+        The policy consists of the judges, the criticality and the output schema. `verifier` is
         the identity of the pipeline's verifier.
         """
         if verifier not in self._policy_digest_cache:
@@ -357,7 +383,7 @@ class Plan:
 def identifying_part(spec: PlanSpec) -> PlanSpec:
     """Return the part of a plan that the pipeline's fingerprint covers.
 
-    This includes the steps, edges, verifiers and approvals. Timeouts, retries, budgets and the
+    This includes the steps, edges, judges and approvals. Timeouts, retries, budgets and the
     names of voters are reset, because a run keeps the values that it was submitted with.
     """
     default = StepSpec("", ())
@@ -372,6 +398,8 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "shape": b"",
         "prompts": (),
         "placeholders": (),
+        "checks": (),
+        "check_names": (),
     }
     policies = Policies(
         verifier=spec.policies.verifier,

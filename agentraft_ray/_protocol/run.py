@@ -57,6 +57,7 @@ class Run:
         unreported: Returns the cost of the work in progress that is about to be abandoned. The
             host may set it, because replies after the end of a run cannot be logged.
         sources: The `StepVersion.source` of each declared step. The host sets it.
+        host_plan: The plan of the pipeline that runs the checks. The host sets it.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -77,6 +78,7 @@ class Run:
         "batch_limits",
         "charged_losses",
         "deferred",
+        "host_plan",
         "in_flight",
         "late",
         "listening",
@@ -100,6 +102,7 @@ class Run:
         self.token: OwnerToken = state.token
         self.listening = listening
         self.sources: tuple[str, ...] = ()
+        self.host_plan = state.plan
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE

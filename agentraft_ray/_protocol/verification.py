@@ -159,6 +159,7 @@ def _request(
             tuple(sorted({*trace.positions, *calls})) if calls else trace.positions,
             only=only,
             standing=check.passed + check.undecided if check else (),
+            is_stored=check is not None,
         )
     )
 
@@ -551,6 +552,7 @@ def certify(
         is_retryable=result.is_retryable,
         fleet=result.fleet,
         member_scores=result.member_scores,
+        checks=run.host_plan.checks(step),
     )
 
 
@@ -581,7 +583,10 @@ def correct(run: Run, decision: HumanDecision) -> None:
     output = decision.output
     run.persist(DecisionApplied(step, decision, run.now))
     verdict = VerificationResult.ok(verifier=HUMAN + decision.by, reasoning=decision.note)
-    run.persist(StepCommitted(certify(run, step, output.digest, verdict), output, FREE, run.now))
+    certificate = certify(run, step, output.digest, verdict)
+    # No check has run. The human overrules only the checks of the replaced output.
+    certificate = msgspec.structs.replace(certificate, checks=run.state.commit_checks(step))
+    run.persist(StepCommitted(certificate, output, FREE, run.now))
 
 
 def reject(

@@ -8,10 +8,12 @@ from __future__ import annotations
 import ast
 import contextlib
 import hashlib
-import inspect
+import linecache
+import marshal
 import os
 import sys
 import warnings
+import weakref
 from collections.abc import Callable, Collection, Iterator
 from functools import cache, lru_cache
 from importlib.util import find_spec, resolve_name
@@ -22,9 +24,14 @@ from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.syntax import parse
 
 __all__ = [
+    "code_objects",
+    "definition_digest",
     "function_digest",
     "has_source",
+    "instructions_of",
     "is_application",
+    "is_library",
+    "reduced_code",
     "running_digests",
     "source_digest",
     "source_digests",
@@ -34,6 +41,10 @@ _LIBRARIES = sys.stdlib_module_names | {"", "agentraft_ray"}
 _MAIN = ("__main__", "__mp_main__")
 _COSMETIC_FIELDS = ("ctx", "kind", "type_comment")
 
+_PLAIN_MARSHAL = 2  # Later formats depend on reference counts, so equal code would differ.
+
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_definition_digests: dict[int, str] = {}  # By the id of a code object, for as long as it exists.
 _Source = tuple[str, list[str]]  # The digest of a file, and the modules that it imports.
 _running: dict[tuple[str, Path], tuple[object, _Source]] = {}
 
@@ -69,28 +80,111 @@ def has_source(module: str) -> bool:
     return _source_of(module) is not None
 
 
+def is_library(module: str) -> bool:
+    """Return True if a module belongs to Python or to AgentRaft."""
+    return module.partition(".")[0] in _LIBRARIES
+
+
 def is_application(module: str, packages: Collection[str]) -> bool:
     """Return True if a module is not installed, or belongs to one of the `packages`."""
     package = module.partition(".")[0]
     file = str(_namespace(module).get("__file__"))
-    if package in _LIBRARIES:
+    if is_library(module):
         return False
     return package in (*packages, *_MAIN) or not _is_installed(Path(file))
 
 
 def function_digest(function: object) -> str:
-    """Return a digest of the definition of a function, or "" if its source is not available."""
+    """Return the `definition_digest` of a function or callable object, or "" if it has no code."""
     code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
-    return _definition_digest(code, code.co_filename) if isinstance(code, CodeType) else ""
+    return definition_digest(code) if isinstance(code, CodeType) else ""
 
 
-@lru_cache(maxsize=4096)
-def _definition_digest(code: CodeType, _file: str) -> str:
+def definition_digest(code: CodeType) -> str:
+    """Return a digest of the source of one function or lambda.
+
+    If the source is missing, or was edited after the import, the digest covers the instructions.
+    """
+    if id(code) not in _definition_digests:
+        node = _definition_of(code)
+        _remember(code, _text_digest(instructions_of(code)) if node is None else _tree_digest(node))
+    return _definition_digests[id(code)]
+
+
+def reduced_code(code: CodeType) -> tuple[object, ...]:
+    """Reduce code for `pickle`, so that a process without its source has the same digests."""
+    digests = [*map(definition_digest, code_objects(code))]
+    return _restored_code, (marshal.dumps(code, _PLAIN_MARSHAL), digests)
+
+
+def _restored_code(data: bytes, digests: list[str]) -> CodeType:
+    code: CodeType = marshal.loads(data)  # noqa: S302 - part of a pickle, which is as trusted
+    for inner, digest in zip(code_objects(code), digests, strict=True):
+        _remember(inner, digest)
+    return code
+
+
+def _remember(code: CodeType, digest: str) -> None:
+    _definition_digests[id(code)] = digest
+    weakref.finalize(code, _definition_digests.pop, id(code), None)
+
+
+def code_objects(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object, and those of the functions that it defines at any depth."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_objects(constant)
+
+
+def instructions_of(item: object) -> object:
+    """Return a code object or one of its constants as plain data, without line numbers."""
+    if isinstance(item, CodeType):
+        constants = [*map(instructions_of, item.co_consts)]
+        return item.co_code, item.co_names, item.co_varnames, constants
+    return sorted(map(ascii, item)) if isinstance(item, frozenset) else item
+
+
+def _definition_of(code: CodeType) -> _Definition | None:
+    """Return the node from which a code object was compiled, or None if that is unknown."""
+    linecache.checkcache(code.co_filename)
+    codes, nodes = _compiled("".join(linecache.getlines(code.co_filename)))
+    found = nodes.get((code.co_name, code.co_firstlineno))
+    if not found or code not in codes:
+        return None
+    spans = [
+        ((line, column), (end_line, end_column))
+        for line, end_line, column, end_column in code.co_positions()
+        if line and end_line and column is not None and end_column
+    ]
+
+    def rank(node: _Definition) -> tuple[int, int]:
+        """Prefer the innermost of several lambdas on one line that has the code's instructions."""
+        body = node.body if isinstance(node, ast.Lambda) else node
+        first = body.lineno, body.col_offset
+        last = body.end_lineno or 0, body.end_col_offset or 0
+        return sum(first <= start and end <= last for start, end in spans), node.col_offset
+
+    return max(found, key=rank) if spans or len(found) == 1 else None
+
+
+@lru_cache(maxsize=16)
+def _compiled(source: str) -> tuple[set[CodeType], dict[tuple[str, int], list[_Definition]]]:
+    """Return the code objects of a file, and its definitions by their names and first lines."""
     try:
-        source = inspect.getsource(code)
-    except Exception:  # noqa: BLE001 - tokenizing an edited file can raise anything
-        return ""
-    return _parse(f"if 1:\n{source}" if source[:1].isspace() else source)[0]
+        with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
+            codes = set(code_objects(compile(source, "", "exec", dont_inherit=True)))
+            tree = parse(source)
+    except (SyntaxError, ValueError):
+        return set(), {}
+    nodes: dict[tuple[str, int], list[_Definition]] = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Lambda):
+            nodes.setdefault(("<lambda>", node.lineno), []).append(node)
+        elif isinstance(node, _Definition):
+            line = min(it.lineno for it in (node, *node.decorator_list))
+            nodes.setdefault((node.name, line), []).append(node)
+    return codes, nodes
 
 
 def _reach(
@@ -169,7 +263,11 @@ def _parse(source: bytes | str) -> tuple[str, list[ast.AST]]:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
             tree = parse(source)
     except (SyntaxError, ValueError):
-        return hashlib.sha256(ascii(source).encode()).hexdigest()[:32], []
+        return _text_digest(source), []
+    return _tree_digest(tree), list(ast.walk(tree))
+
+
+def _tree_digest(tree: ast.AST) -> str:
     for node in ast.walk(tree):
         match node:
             case ast.Expr(value=ast.Constant(value=str(text)) as docstring):
@@ -178,14 +276,18 @@ def _parse(source: bytes | str) -> tuple[str, list[ast.AST]]:
                 node.values = [part for part in node.values if getattr(part, "value", None) != ""]
     # Unlike `ast.dump`, this omits the empty fields that new versions of Python add.
     parts: list[object] = []
-    for node in (nodes := list(ast.walk(tree))):
+    for node in ast.walk(tree):
         parts.append(type(node).__name__)
         parts += [
             (name, [*map(_leaf, value)] if isinstance(value, list) else _leaf(value))
             for name, value in ast.iter_fields(node)
             if value is not None and value != [] and name not in _COSMETIC_FIELDS
         ]
-    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:32], nodes
+    return _text_digest(parts)
+
+
+def _text_digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:32]
 
 
 def _leaf(value: object) -> object:

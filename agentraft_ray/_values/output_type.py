@@ -252,6 +252,16 @@ class OutputType:
         return found
 
     @property
+    def constraints(self) -> list[tuple[str, object]]:
+        """The metadata of the fields of the pydantic models within the type, by field name."""
+        return [
+            (name, constraint)
+            for kind in self._types
+            for name, field in getattr(kind, "__pydantic_fields__", {}).items()
+            for constraint in field.metadata
+        ]
+
+    @property
     def keys_digest(self) -> str:
         """A digest of the keys of the TypedDicts within the type, or "" if there are none."""
         keys = sorted(sorted(own) for kind, own in self._types.items() if is_typed_dict(kind))

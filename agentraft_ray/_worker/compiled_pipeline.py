@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Literal, Protocol, cast
 
@@ -25,6 +25,14 @@ from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import is_async
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.check_ids import (
+    TYPE_CHECK,
+    check_distinct,
+    check_ids,
+    check_names,
+    judges_identity,
+    step_check_ids,
+)
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.versions import (
     StepVersion,
@@ -37,8 +45,8 @@ from agentraft_ray.breaker import CircuitBreaker
 from agentraft_ray.breaker._scoped import BreakerPolicy, step_policy
 from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.outputs import output_types
-from agentraft_ray.checkpoint._log.sanitize import checked_verdict
-from agentraft_ray.errors import InvalidConfig, InvalidPipeline, NonRetryableError
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict, type_mismatch_verdict
+from agentraft_ray.errors import InvalidConfig, InvalidPipeline, NonRetryableError, OutputMismatch
 from agentraft_ray.limits import (
     Budget,
     Limits,
@@ -54,7 +62,7 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry._metrics import counter_of
 from agentraft_ray.verifier._checks import checks_in
 from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier, as_verifier, without
 
@@ -195,8 +203,10 @@ class CompiledPipeline:
 
     @cached_property
     def version(self) -> str:
-        """A digest of everything that the pipeline declares about its results."""
-        return short_digest(self.plan.fingerprint, self.step_settings)
+        """A digest of all declarations except the checks, a dot, and a digest of the checks."""
+        judges = [*_judges_of_children(self.pipeline)]
+        work = short_digest(self.plan.fingerprint, self.work_settings, judges)
+        return f"{work}.{short_digest(self.plan.definition_id, self.step_settings)}"
 
     @cached_property
     def code(self) -> str:
@@ -206,7 +216,7 @@ class CompiledPipeline:
     def bound_digests(self, step: Step) -> dict[str, str]:
         """Return a digest of each part of the pipeline on which a step's error bound depends."""
         return bound_digests(
-            self.pipeline, self.plan, step.name, self.versions, self.verifier, self.settings.retry
+            self.pipeline, self.plan, step.name, self.versions, self.settings.retry
         )
 
     @cached_property
@@ -219,13 +229,19 @@ class CompiledPipeline:
         return self.verifiers[step % len(self.verifiers)]
 
     def new_verifier_of(self, step: int, standing: Iterable[str]) -> Verifier:
-        """Return the step's verifier without the members in `Verify.standing`."""
-        ids = frozenset(standing)
+        """Return the verifier of a stored output, without the members in `Verify.standing`."""
+        omitted = frozenset(standing)
         declared = self.pipeline.block[step % self.plan.width]
-        general = without(self.verifier, ids) or _EARLIER_VERDICTS
-        own = None if declared.verifier is None else without(as_verifier(declared.verifier), ids)
+        ids = self.plan.step(step).checks
+        general = without(self.verifier, self.plan.policies.checks, omitted) or _EARLIER_VERDICTS
         general = _general_for(declared, general)
-        return general if own is None else StepVerifier(general, own)
+        own: list[Verifier] = []
+        if declared.verifier and (rest := without(as_verifier(declared.verifier), ids, omitted)):
+            own.append(rest)
+        if any(key.startswith(TYPE_CHECK) for key in ids if key not in omitted):
+            fits = partial(_fits_type, self.output_types[step % self.plan.width])
+            own.append(CallableVerifier(fits, "declared type", blocking=True))
+        return StepVerifier(general, as_verifier(own)) if own else general
 
     @cached_property
     def _valid_inputs(self) -> set[frozenset[str]]:
@@ -284,13 +300,28 @@ class CompiledPipeline:
         return (
             digest_of_parts(self.plan.fingerprint, self.definition)
             if self.definition
-            else self.plan.fingerprint
+            else self.plan.definition_id
         )
 
     @cached_property
     def output_types(self) -> list[OutputType]:
         """The output type of each step that the pipeline declares."""
         return output_types(self.pipeline)
+
+
+def _fits_type(declared: OutputType, request: VerifyInput) -> VerificationResult | bool:
+    """Run the validators of a step's type, which reading a stored output omits."""
+    try:
+        declared.assign(request.output, "the output", is_json=False)
+    except OutputMismatch as error:
+        return type_mismatch_verdict(error)
+    return True
+
+
+def _judges_of_children(pipeline: Pipeline) -> Iterator[str]:
+    for child in (child_pipeline(it) for step in pipeline.block for it in step.children):
+        yield from map(_own_identity, child.block)
+        yield from _judges_of_children(child)
 
 
 def _engines_of(pipeline: Pipeline) -> Iterator[EngineSettings]:
@@ -372,8 +403,8 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
 
 
 def _own_identity(step: Step) -> str:
-    """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
-    own = as_verifier(step.verifier).identity if step.verifier else ""
+    """Return the identity of the judges that a step adds to the pipeline's verifier, or ""."""
+    own = judges_identity(as_verifier(step.verifier)) if step.verifier else ""
     bound = step.bound
     return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
 
@@ -416,6 +447,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     on_undecided = settings.on_undecided or pipeline.on_undecided
     if on_undecided not in {"ask", "fail"}:
         raise InvalidConfig(f"on_undecided must be 'ask' or 'fail', got {on_undecided!r}.")
+    general_checks = check_ids(verifier)
     steps = []
     for position, (step, output) in enumerate(
         zip(pipeline.block, output_types(pipeline), strict=True)
@@ -453,12 +485,15 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 placeholders=step.prompt.placeholders
                 if step.prompt and step.prompt.template
                 else (),
+                checks=step_check_ids(step, output),
+                check_names=check_names(step, verifier),
             )
         )
+        check_distinct(step, verifier, (*general_checks, *steps[-1].checks))
     own = tuple(map(_own_identity, pipeline.block))
     step_verifiers = [as_verifier(step.verifier) for step in pipeline.block if step.verifier]
     policies = Policies(
-        verifier.identity,
+        judges_identity(verifier),
         retry.base_delay,
         retry.max_delay,
         settings.rollback_on_failure,
@@ -478,6 +513,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         step_verifiers=own if any(own) else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
+        checks=general_checks,
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

@@ -482,6 +482,7 @@ class StepJournal:
             attempt=ctx.attempt,
             versions=definition.versions,
             verifier=short_digest(compiled.plan.policies.verifier),
+            checks=short_digest(compiled.plan.policies.checks),
             feedback="",
             context=self.replay.context if is_local else b"",
             is_declared=any(

@@ -38,7 +38,7 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
     positions = random.Random(0).sample(range(size), min(size, _MAX_ROWS))  # noqa: S311
     for entry in await table.entries(positions):
         with suppress(RunExpired, RunNotFound):
-            rows.append(await _shipped(logs, table.run_id(entry), compiled.plan.fingerprint))
+            rows.append(await _shipped(logs, table.run_id(entry), compiled.plan.definition_id))
     for step, bound in bounds.items():
         covered = step, *compiled.plan.ancestors(step)
         ends = ([row.get(at) for at in covered] for row in rows)
@@ -55,13 +55,13 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
             )
 
 
-async def _shipped(logs: RunLogs, run_id: str, fingerprint: bytes) -> dict[int, bool]:
+async def _shipped(logs: RunLogs, run_id: str, definition_id: bytes) -> dict[int, bool]:
     """Return whether each step that has ended shipped a result before any human decision."""
     found: dict[int, bool] = {}
     is_current = True
     async for state, record in logs.replay(run_id):
         if isinstance(record, RunAdmitted):
-            is_current = record.fingerprint == fingerprint
+            is_current = state.plan.definition_id == definition_id
         elif isinstance(record, OutputProposed | StepCommitted) and record.certificate:
             is_held = record.certificate.approval not in ("", APPROVAL_NOT_NEEDED)
             found.setdefault(record.certificate.step, record.certificate.passed and not is_held)

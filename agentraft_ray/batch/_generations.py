@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from agentraft_ray._engine.forking import fork, replace_expired, step_identity
 from agentraft_ray._engine.recovery import unreadable_outputs
 from agentraft_ray._protocol.budget import batch_stop
-from agentraft_ray._protocol.plan import Plan, identifying_part
+from agentraft_ray._protocol.kept_outputs import has_other_checks
+from agentraft_ray._protocol.plan import Plan, identifying_part, plan_of
 from agentraft_ray._protocol.records import Rerun, TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.retries import retry
@@ -150,7 +151,7 @@ class Generations:
             or redo.step
             or redo.has_undone
             or ((redo.discards or redo.forgets) and state.committed < state.plan.size)
-            or state.plan.fingerprint != self._plan.fingerprint
+            or state.plan.definition_id != self._plan.definition_id
             or (self._plan.covered - state.plan.covered and state.committed < state.plan.size)
             or await self._changed_steps(entry, state)
             # A fork from before a crash has already replaced the run.
@@ -179,7 +180,7 @@ class Generations:
             and (
                 old.step(step).name in edited
                 or old.step(step).had_other_keys(new.step(index).output_keys)
-                or old.policies.verifier != new.policies.verifier
+                or has_other_checks(state, step, new, index)
                 or step_identity(old, step) != step_identity(new, index)
             )
         }
@@ -225,7 +226,7 @@ class Generations:
         step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
         if checked := await self._new_checks.kept(entry, redo, origin):
             step = checked.first_missing(plan)
-        wanted = (step, task or origin.task, plan.fingerprint)
+        wanted = (step, task or origin.task, plan.definition_id)
         generation = entry.generation + 1
         while meta := await client.store.meta(new_id := self.table.run_id(entry, generation)):
             if await self.table.entries([entry.position]) != [entry]:
@@ -233,7 +234,7 @@ class Generations:
             with contextlib.suppress(RunExpired):
                 first = await client.logs.first_record(new_id)
                 if first.forked_from is not None and first.forked_from[0] == origin.run_id:
-                    found = (first.forked_at, first.task, first.fingerprint)
+                    found = (first.forked_at, first.task, plan_of(first.plan).definition_id)
                     if found != wanted or meta.outcome == "cancelled":
                         await self._cancel(new_id, redo.by)
                     elif is_partial(first.forked_from, meta):

@@ -8,7 +8,16 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
-__all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "dropped_warning", "reject"]
+__all__ = [
+    "RISKS",
+    "Allow",
+    "BatchPlan",
+    "Risk",
+    "checked_risks",
+    "dropped_warning",
+    "reject",
+    "unchecked_warning",
+]
 
 Risk = Literal[
     "changed_effects",
@@ -51,6 +60,8 @@ class BatchPlan:
         gone_decided_ids: The ids of the first ten such rows.
         again: The number of rows that will run again, without those in `checked`.
         checked: The number of rows whose stored outputs are only checked by new verifiers.
+        unchecked: The number of rows that stay stale, and differ only in their checks.
+        unchecked_open: The number of rows in `unchecked` whose runs have not ended.
         expired: The number of stale rows in `again` whose log has expired.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
@@ -83,6 +94,8 @@ class BatchPlan:
     gone_decided_ids: tuple[str, ...] = ()
     again: int = 0
     checked: int = 0
+    unchecked: int = 0
+    unchecked_open: int = 0
     expired: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
@@ -125,6 +138,8 @@ class BatchPlan:
             yield f"{self.erased:,} erased rows are skipped."
         if self.dropped_columns:
             yield dropped_warning(self.dropped_columns)
+        if self.unchecked:
+            yield unchecked_warning(self.unchecked, self.unchecked_open)
         if self.expired:
             yield (
                 f"{self.expired:,} rows run again from the start, because their logs have expired. "
@@ -146,6 +161,9 @@ class BatchPlan:
                 "have changed after an effect or a cancellation, are invalid, or are missing from "
                 "the input. Look at them first."
             )
+        yield from self._warnings_about_retries()
+
+    def _warnings_about_retries(self) -> Iterator[str]:
         if self.with_effects:
             yield (
                 f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
@@ -197,6 +215,16 @@ def dropped_warning(columns: Collection[str]) -> str:
         f"These columns are no longer read: {', '.join(map(repr, columns)):.500}. Rows that are "
         "otherwise equal keep their results, which may have used them."
     )
+
+
+def unchecked_warning(rows: int, open_rows: int | None = None) -> str:
+    """Return the warning about rows whose checks have changed. `open_rows` may be unknown."""
+    sentences = [f"{rows:,} rows have not run with the current checks."]
+    if open_rows != 0:
+        count = "Some" if open_rows is None else f"{open_rows:,}"
+        sentences.append(f"{count} of them may still act on unchecked outputs.")
+    sentences.append("Check the stored outputs with retry(stale=True) (batch retry --stale).")
+    return " ".join(sentences)
 
 
 def _stop_texts(stops: dict[Risk, str]) -> list[str]:

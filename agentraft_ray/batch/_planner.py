@@ -32,6 +32,7 @@ from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import RowEdit, Spool
 from agentraft_ray.batch._turnover import Turnover, spread_rows
+from agentraft_ray.batch._versions import has_same_work, mixed_rows
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
     BatchTable,
@@ -460,7 +461,12 @@ class Planner:
         will_run = new.has_run and new.status not in FINISHED
         # A row that is gone leaves the table of results, so its version mixes with no other.
         is_superseded = new.redo is not None or (new.is_gone and not will_run)
-        risks["superseded"] += is_superseded and old.is_stale(self._request.version)
+        if old.is_stale(self._request.version):
+            if not has_same_work(old.live_version or "", self._request.version):
+                risks["superseded"] += is_superseded
+            elif not is_superseded:
+                self._counts["unchecked"] += 1
+                self._counts["unchecked_open"] += will_run
         risks["starting"] += new.redo is not None and old.redo is None
         if old.is_gone or not (old.has_run or old.status == "pending"):
             return
@@ -494,9 +500,7 @@ class Planner:
                 "another batch name"
             )
         elif self._mixes():
-            stops |= mixing(
-                head, request.version, head.stale(request.version) - risks["superseded"]
-            )
+            stops |= mixing(head, request.version, superseded=risks["superseded"])
         replaced = risks["added"] if self._allows("changed_input") else 0
         if 2 * (risks["lost"] - replaced) > risks["known"]:
             stops["partial_input"] = (
@@ -676,9 +680,10 @@ async def _update(
     await asyncio.gather(*map(fence, started))
 
 
-def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:
-    """Return the reason, if any, why `version` may not start rows beside `stale` other rows."""
-    if stale <= 0 or head.mixed_version == version:
+def mixing(head: Head, version: str, *, superseded: int = 0) -> dict[Risk, str]:
+    """Return the reason, if any, why `version` may not start rows beside the stale rows."""
+    stale = mixed_rows(head, version) - superseded
+    if stale <= 0 or has_same_work(head.mixed_version, version):
         return {}
     return {
         "mixed_versions": (

@@ -9,9 +9,9 @@ from msgspec import msgpack
 
 from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 
-__all__ = ["PipelineVersion", "version_after"]
+__all__ = ["PipelineVersion", "has_same_work", "mixed_rows", "version_after"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +84,16 @@ class PipelineVersion:
             work = msgpack.decode(stored) if stored else {}
             changed |= {name for name in names if work.get(name) != self.work[name]}
         return changed
+
+
+def has_same_work(ids: str, version: str) -> bool:
+    """Return True if a row's version differs from `version` in nothing but its checks."""
+    return {part.partition(".")[0] for part in ids.split("+")} == {version.partition(".")[0]}
+
+
+def mixed_rows(head: Head, version: str) -> int:
+    """Return the number of stale rows that differ from `version` in more than their checks."""
+    return sum(count for ids, count in head.versions.items() if not has_same_work(ids, version))
 
 
 def version_after(entry: Entry, claims: Mapping[str, int]) -> str:

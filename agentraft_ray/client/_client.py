@@ -224,7 +224,7 @@ class Client(DecisionVerbs):
         admitted = await self.logs.admitted_plan(check_run_id(run_id))
         if not even_finished and await self.has_ended(run_id):
             return
-        if admitted.fingerprint != compiled.plan.fingerprint:
+        if not compiled.plan.continues(admitted):
             error = changed_pipeline(admitted, compiled.plan)
             raise FingerprintMismatch(f"run {run_id}: {error}", run_id=run_id, **error.fields)
         await check_outputs_readable(self.logs, run_id, compiled)
@@ -724,8 +724,9 @@ class Client(DecisionVerbs):
         """
         await require_run(self.logs, check_run_id(run_id))
         await send_held(self.logs, run_id)
+        admitted = await self.logs.admitted_plan(run_id)
         if plan is None:
-            plan = await self.logs.admitted_plan(run_id)
+            plan = admitted
             plan.require_index(step, run_id)
         wanted = check_new_run_id(new_id) if new_id else f"{run_id[:115]}-{uuid.uuid4().hex[:12]}"
         if undone:
@@ -742,6 +743,7 @@ class Client(DecisionVerbs):
                     new_keys=new_keys,
                     by=by,
                     discard=discard,
+                    changed=_with_other_checks(admitted, plan),
                     reruns={step: Rerun.ALL},
                 )
             except RunIdConflict:
@@ -819,3 +821,13 @@ def _index_of(state: RunState, step: str) -> int:
 
 def _with_id(command: Command, command_id: str) -> Command:
     return command._replace(id=command_id) if command_id else command
+
+
+def _with_other_checks(admitted: Plan, plan: Plan) -> set[str]:
+    """Return the steps whose outputs a fork cannot keep, because their own checks are new."""
+    earlier = {step.name: step.checks for step in admitted.spec.block}
+    return {
+        plan.name(at)
+        for at in range(plan.size)
+        if not {*plan.step(at).checks} <= {*earlier.get(plan.step(at).name, ())}
+    }

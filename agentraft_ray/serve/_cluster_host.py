@@ -54,10 +54,10 @@ class ClusterHost(Host):
         """Resume a run on the cluster."""
         plan = await self.client.logs.admitted_plan(run_id)
         # A run that a script started may have no stored definition, which the cluster needs.
-        if await definition_in(self.client.store, plan.fingerprint) is None:
+        if await definition_in(self.client.store, plan.definition_id) is None:
             for compiled in self.pipelines.values():
-                if compiled.plan.fingerprint == plan.fingerprint:
-                    await keep(self.client.store, compiled)
+                if compiled.plan.continues(plan):
+                    await keep(self.client.store, compiled, plan)
         await self._cluster.background.wait(self._cluster.wake(run_id))
         return True
 

@@ -371,7 +371,7 @@ class LocalHost(Host):
 
     async def _find(self, admitted: Plan) -> LocalPipeline:
         hosted = self._hosted.get(admitted.fingerprint)
-        if hosted is None:
+        if hosted is None or not hosted.plan.continues(admitted):
             raise FingerprintMismatch(
                 f"this server does not have the run's version of pipeline {admitted.spec.name!r}"
             )

@@ -593,8 +593,8 @@ class Verifier(ABC):
     def identity(self) -> str:
         """The name and settings on one line. Must not contain secrets.
 
-        The identity is part of the pipeline's fingerprint, so changing it makes a different
-        pipeline.
+        The identity of a judge is part of the pipeline's fingerprint. A subclass is also known by
+        its source and its immutable fields, unless it has an attribute `version`.
         """
         return self.name
 
@@ -678,6 +678,10 @@ class Verifier(ABC):
     def _may_read_goal(self, criticality: Criticality) -> bool:
         """Return False if the verdicts are known to need no goal."""
         return self.uses_model(criticality)
+
+    def _functions(self) -> Sequence[object]:
+        """Return the user's functions that a built-in verifier calls, unless it has a version."""
+        return ()
 
 
 _MAX_REASON_CHARS = 500

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from agentraft_ray._providers.responses.values import IncompleteResponse
@@ -42,7 +42,8 @@ class CallableVerifier(Verifier):
         name: The verifier's name. Defaults to the function's name.
         error_type: The error type of the rejection if `fn` returns False.
         blocking: Whether to run a sync `fn` in a thread. Set this if it blocks.
-        version: Part of the verifier's identity. Change it when the function's behaviour changes.
+        version: Identifies the check in place of the function's source and arguments. Set it if
+            those include a value such as today's date, or omit something that affects verdicts.
 
     Raises:
         InvalidConfig: `fn` is not callable, or `error_type` is NONE.
@@ -80,6 +81,9 @@ class CallableVerifier(Verifier):
     def identity(self) -> str:
         """A string that identifies this verifier by its name and settings."""
         return f"{self._name}(callable, error_type={self._error_type}, version={self._version!r})"
+
+    def _functions(self) -> Sequence[object]:
+        return () if self._version else (self._fn,)
 
     async def _answer(self, request: VerifyInput) -> Any:
         return await (in_thread if self._blocking else answer_of)(self._fn, listed(request))

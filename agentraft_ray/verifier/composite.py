@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace
 from typing import Literal
 
-from agentraft_ray._util.members import member_ids
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import describe_findings, merged
 from agentraft_ray.errors import InvalidConfig
@@ -358,15 +357,26 @@ class AllOf(QuorumVerifier):
         super().__init__(members, rule="veto", name=name)
 
 
-def without(verifier: Verifier, ids: Set[str]) -> Verifier | None:
-    """Return a verifier without the `member_ids` in `ids`, or None if no member remains."""
-    own = member_ids(verifier.identity)
-    if own <= ids:
-        return None
-    if own.isdisjoint(ids) or not isinstance(verifier, QuorumVerifier):
+def members_of(verifier: Verifier) -> list[Verifier]:
+    """Return the verifiers that must each pass an output for this verifier to pass it.
+
+    Only a list and `AllOf` have several. Any other panel gives one verdict as a whole.
+    """
+    if type(verifier) not in (AllOf, QuorumVerifier):
+        return [verifier]
+    assert isinstance(verifier, QuorumVerifier)
+    if verifier._rule != "veto" or verifier._k < len(verifier._members):
+        return [verifier]
+    return [member for part in verifier._members for member in members_of(part)]
+
+
+def without(verifier: Verifier, ids: Sequence[str], omitted: Set[str]) -> Verifier | None:
+    """Return a verifier without some of its `members_of`, which have these ids, or None."""
+    members = members_of(verifier)
+    rest = [member for member, key in zip(members, ids, strict=False) if key not in omitted]
+    if len(rest) == len(members):
         return verifier
-    rest = (without(part, ids) for part in verifier._parts())
-    return AllOf(*(part for part in rest if part is not None), name=verifier.name)
+    return AllOf(*rest, name=verifier.name) if rest else None
 
 
 def _tally(votes: list[VerificationResult]) -> tuple[int, int, int]:

@@ -61,6 +61,9 @@ class MockVerifier(Verifier):
         """The verifier's name in verdicts."""
         return "mock"
 
+    def _functions(self) -> Sequence[object]:
+        return () if self._fn is None else (self._fn,)
+
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Return the scripted verdict for the request's step and attempt."""

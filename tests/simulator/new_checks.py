@@ -28,7 +28,7 @@ def check_new_verifier(run: str, stored: list[bytes], rng: Random) -> list[str]:
     """Verify the stored outputs of an ended run, and return the names of the checks' records."""
     origin = fold(run, stored)
     old = origin.plan
-    own = tuple(rng.choice(("new", old.verifiers(step)[1])) for step in range(old.width))
+    own = tuple(rng.choice(("new", "")) for step in range(old.width))
     log = fork_with_verifiers(origin, stored, own)
     if not log or origin.committed < origin.plan.size:
         return []
@@ -62,11 +62,13 @@ def check_new_verifier(run: str, stored: list[bytes], rng: Random) -> list[str]:
 def fork_with_verifiers(
     origin: RunState, stored: list[bytes], own: tuple[str, ...], run: str = "fork"
 ) -> list[bytes]:
-    """Return the log of a fork whose steps have these verifiers, or [] if it must run a step."""
+    """Return the log of a fork with these further checks, or [] if it must run a step."""
     old, records = origin.plan, list(map(decode_record, stored))
-    plan = plan_of(
-        replace(old.spec, policies=replace(old.policies, step_verifiers=own, budget=None))
+    block = tuple(
+        replace(step, checks=(*step.checks, new)) if new else step
+        for step, new in zip(old.spec.block, own, strict=True)
     )
+    plan = plan_of(replace(old.spec, block=block, policies=replace(old.policies, budget=None)))
     kept = kept_outputs(origin, plan, (), (), "retry")
     if kept is None:
         return []

@@ -91,10 +91,7 @@ class RunAdmitter(Generic[P]):
         if request.task is None or request.hosted is None:
             return None
         state = self._held.active[request.run_id].state
-        if (
-            is_same(request.task, state.task)
-            and request.hosted.fingerprint == state.plan.fingerprint
-        ):
+        if is_same(request.task, state.task) and request.hosted.plan.continues(state.plan):
             return None
         return conflict(request.run_id, (state.task, state.plan), request.task, request.hosted.plan)
 

@@ -293,7 +293,7 @@ class RunRestorer(Generic[P]):
         """
         hosted = pending.hosted
         run_id = pending.run_id
-        if hosted is None or hosted.fingerprint != admitted.fingerprint:
+        if hosted is None or not hosted.plan.continues(admitted):
             try:
                 hosted = await self._find_pipeline(admitted)
             except FingerprintMismatch as error:

@@ -176,6 +176,8 @@ class ChildSpec:
         if old is None or old.verifier != new.verifier or new.context not in (b"", old.context):
             return frozenset(new.versions if old or in_fork else ())
         parts = 2 if in_fork and old.parent != new.parent else 1
+        if parts == 2 and old.checks != new.checks:
+            return frozenset(new.versions)
         return frozenset(
             name
             for name in old.versions | new.versions

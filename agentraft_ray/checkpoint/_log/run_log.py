@@ -315,7 +315,7 @@ class RunLogs:
             raise conflict(run_id, None, task, plan) from None
         before = plan_of(stored.plan)
         if not is_same(stored.task, task) or (
-            meta.status != "finished" and before.fingerprint != plan.fingerprint
+            meta.status != "finished" and not plan.continues(before)
         ):
             raise conflict(run_id, (stored.task, before), task, plan)
 
@@ -687,7 +687,8 @@ _POLICIES = {
 
 def changed_between(stored: Plan, wanted: Plan) -> str:
     """Describe how two plans differ: in their pipelines or, if those match, in their settings."""
-    if stored.fingerprint != wanted.fingerprint:
+    lacking = wanted.lacking_checks(stored)
+    if stored.fingerprint != wanted.fingerprint or lacking:
         stored = plan_of(identifying_part(stored.spec))
         wanted = plan_of(identifying_part(wanted.spec))
     old = {step.name: step for step in stored.spec.block}
@@ -710,6 +711,10 @@ def changed_between(stored: Plan, wanted: Plan) -> str:
         f"step {name!r} has a different `verifier`"
         for name in old
         if name in new and before[name] != after[name]
+    ]
+    changes += [
+        f"step {name!r} lacks the `verifier` {', '.join(checks)}"
+        for name, checks in lacking.items()
     ]
     policies = _differing_fields(stored.spec.policies, wanted.spec.policies, _POLICIES)
     if policies:
@@ -756,13 +761,13 @@ def _subject(stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Pla
     parts = []
     if list(_changes(stored[0], task)):
         parts.append("task")
-    if stored[1].fingerprint != plan.fingerprint:
+    if not plan.continues(stored[1]):
         parts.append("pipeline")
     return " and ".join(parts) or "task or pipeline"
 
 
 def _plan_changes(stored: Plan, wanted: Plan) -> list[str]:
-    return [] if stored.fingerprint == wanted.fingerprint else [changed_between(stored, wanted)]
+    return [] if wanted.continues(stored) else [changed_between(stored, wanted)]
 
 
 def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:

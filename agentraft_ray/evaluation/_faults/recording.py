@@ -232,6 +232,7 @@ class Recording:
             for certificate in certificates
             if (certificate.goal, certificate.policy)
             != plan.standards[certificate.step % plan.width]
+            or certificate.checks != plan.checks(certificate.step)
         )
         changed = Recording(
             replace(

@@ -151,8 +151,7 @@ class GroundingVerifier(Verifier):
             grounded ones. This checks that a calculation is correct, not that it is the one that
             the task needs.
         keys: Whether to check the keys of structured data too.
-        version: Part of the verifier's identity. Change it when a function in the other arguments
-            changes.
+        version: Identifies the functions in the other arguments in place of their source.
     """
 
     def __init__(
@@ -204,6 +203,10 @@ class GroundingVerifier(Verifier):
             f"grounding({checks}, slots=[{slots}], keys={self._keys}, "
             f"version={self._version!r}{self._fixed})"
         )
+
+    def _functions(self) -> list[object]:
+        given = [self._sources, self._allow, *(self._slots[path] for path in sorted(self._slots))]
+        return [] if self._version else [it for it in given if callable(it) and it is not given_to]
 
     def uses_model(self, criticality: Criticality) -> bool:
         """Return False, because this verifier uses only fixed rules."""
