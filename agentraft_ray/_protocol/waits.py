@@ -62,6 +62,11 @@ class OpenWait(NamedTuple):
         """True if a reviewer can enter the step's output."""
         return "edit" in self.decisions
 
+    @property
+    def is_about_effect(self) -> bool:
+        """True if the wait concerns an effect that has already started."""
+        return self.cause == "unknown_effect" or bool(self.question.effects)
+
     def entry(self, state: RunState) -> WaitEntry:
         # A retry or a declined rollback revives waits, whose entries may be removed at any time.
         position = max(self.position, state.revived_position)

@@ -320,6 +320,7 @@ class BatchDriver:
             entry
             for entry in entries
             if entry.has_run
+            and entry.left_as is None
             and entry.position not in self._rows
             and not (entry.status == "waiting" and entry.position in self._unresumable)
         ]
@@ -513,7 +514,7 @@ class BatchDriver:
                 if (entry := await started) is None:
                     return
                 work.entry = entry
-            if work.entry.status in _ACTIVE:
+            if work.entry.status in _ACTIVE and work.entry.left_as is None:
                 work.is_started = True
                 await self._run_row(work)
         finally:
@@ -768,7 +769,8 @@ def _touch(head: Head) -> None:
 
 
 def _resumed(_: Head, entry: Entry) -> Entry | None:
-    return replace(entry, status="running") if entry.status == "waiting" else None
+    is_due = entry.status == "waiting" and entry.left_as is None
+    return replace(entry, status="running") if is_due else None
 
 
 def _unstarted(_: Head, entry: Entry) -> Entry | None:

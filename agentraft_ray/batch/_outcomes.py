@@ -45,9 +45,11 @@ from agentraft_ray.taxonomy import Cost
 __all__ = [
     "CORRECTION_PENDING",
     "FINISHED",
+    "GONE",
     "Cause",
     "RunOutcome",
     "applied",
+    "as_withdrawn",
     "decided_rows",
     "entry_with",
     "error_cause",
@@ -60,6 +62,9 @@ __all__ = [
     "refresh",
     "wait_cause",
 ]
+
+GONE = "Gone"
+"""The cause of a row that has left the input while its run was unfinished."""
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 CORRECTION_PENDING = "CorrectionPending"
@@ -213,6 +218,8 @@ def applied(
     if new.status not in FINISHED:
         new = replace(new, **overrides)
     head.has_effects |= bool(new.effects)
+    if entry.left_as is not None:
+        return as_withdrawn(new)
     has_ended = new.status in FINISHED and (
         entry.status not in FINISHED or outcome.result.totals.retried_index >= entry.log_index
     )
@@ -229,6 +236,18 @@ def applied(
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended)
     return new
+
+
+def as_withdrawn(entry: Entry) -> Entry:
+    """Return an entry with the status of a withdrawn row, if it is one and has not ended."""
+    if entry.left_as is None or entry.status not in ("pending", "running", "waiting"):
+        return entry
+    entry = replace(entry, cause=GONE, cause_kind=GONE, needs_decision=False, is_unverified=False)
+    if entry.has_effects:
+        reason = "The row has left the input after an effect. Retry it by its id, or cancel it."
+        return replace(entry, status="waiting", reason=reason)
+    reason = "The row has left the input. It continues if it returns."
+    return replace(entry, status="cancelled", reason=reason)
 
 
 def objection_cause(decision: HumanDecision) -> Cause:
@@ -344,7 +363,7 @@ async def decided_rows(client: Client, table: BatchTable, held: Sequence[str] = 
     async for entries in table.scan(
         ["waiting", "running", "failed"] if held else ["waiting", "running"]
     ):
-        rows = {table.run_id(entry): entry for entry in entries if entry.has_run}
+        rows = {table.run_id(it): it for it in entries if it.has_run and it.left_as is None}
         inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
         for run_id, entry in rows.items():
             events = (

@@ -22,6 +22,7 @@ __all__ = [
 Risk = Literal[
     "changed_effects",
     "changed_input",
+    "deleted_rows",
     "expired_name",
     "lost_decisions",
     "mixed_versions",
@@ -54,6 +55,7 @@ class BatchPlan:
         stale: The rows whose result or unfinished run belongs to another version of the pipeline.
         gone: The rows that the input no longer contains.
         erased: The rows that were erased, and never run again.
+        withdrawn: The number of unfinished rows that leave the input with this command.
         renamed: The number of documents that have a new path, and keep their row.
         renamed_ids: The new ids of the first ten such rows, by their old ids.
         gone_decided: The number of rows with decisions that may have returned under other ids.
@@ -88,6 +90,7 @@ class BatchPlan:
     stale: int = 0
     gone: int = 0
     erased: int = 0
+    withdrawn: int = 0
     renamed: int = 0
     renamed_ids: dict[str, str] = field(default_factory=dict)
     gone_decided: int = 0
@@ -149,6 +152,11 @@ class BatchPlan:
             yield (
                 f"The input has {self.ignored:,} new, edited or removed rows that this command "
                 "ignores. To apply them, run the batch with its input."
+            )
+        if self.withdrawn:
+            yield (
+                f"{self.withdrawn:,} unfinished rows have left the input. They do not continue "
+                "unless they return."
             )
         if self.gone_decided:
             yield (
@@ -243,4 +251,9 @@ def checked_risks(allow: str | Collection[str]) -> frozenset[Risk]:
     given = {allow} if isinstance(allow, str) else set(allow)
     if not given <= set(RISKS):
         raise InvalidConfig(f"allow must be one or more of {', '.join(RISKS)}, got {allow!r}.")
+    if {"deleted_rows", "partial_input"} <= given:
+        raise InvalidConfig(
+            "allow must have only one of deleted_rows and partial_input, got both. Missing rows "
+            "leave the batch with the first, and stay with the second."
+        )
     return frozenset(risk for risk in RISKS if risk in given)

@@ -27,24 +27,24 @@ from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
-from agentraft_ray.batch._revisions import claimed, compared, placed, queued
+from agentraft_ray.batch._revisions import claimed, compared, left, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import RowEdit, Spool
 from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.batch._versions import has_same_work, mixed_rows
+from agentraft_ray.batch._withdrawal import update_inbox
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
     BatchTable,
     Change,
-    Correction,
     Entry,
     Head,
     Redo,
 )
 from agentraft_ray.checkpoint._log.child_decisions import decisions_of_children
 from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
-from agentraft_ray.checkpoint._log.lineage import require_task
+from agentraft_ray.checkpoint._log.lineage import note_leaving, require_task
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound, StoreError
@@ -53,6 +53,7 @@ __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with
 
 _MAX_LISTED_IDS = 10
 _MAX_READS = 32
+_ORDINARY_TURNOVER = 10  # This many deleted and new ids suggest no change of the ids.
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
@@ -303,7 +304,7 @@ class Planner:
         if not self._has_input:
             return entry
         if row is None:
-            return entry if self._allows("partial_input") else replace(entry, is_gone=True)
+            return entry if self._allows("partial_input") else left(entry)
         return placed(compared(entry, row), row)
 
     def _queued(self, entry: Entry, *, is_selected: bool) -> Entry:
@@ -336,11 +337,12 @@ class Planner:
         self._counts[kind] += 1
         if new.redo is not None:
             self._queued_rows.append(new)
-        elif new.input_changed or (is_selected and new.is_gone):
+        elif new.input_changed or (is_selected and new.is_gone) or _has_left_after_effect(new):
             self._counts["held"] += 1
             self._held_ids += [str(new.id)][: _MAX_LISTED_IDS - len(self._held_ids)]
         elif is_selected and new.status == "succeeded":
             self._counts["up_to_date"] += 1
+        self._counts["withdrawn"] += new.left_as not in (None, "failed") and not old.is_gone
         self._count_risks(old, new, row)
         if self._has_input:
             self._turnover.add(old, row)
@@ -458,7 +460,7 @@ class Planner:
 
     def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
         risks = self._risks
-        will_run = new.has_run and new.status not in FINISHED
+        will_run = new.has_run and new.status not in FINISHED and new.left_as is None
         # A row that is gone leaves the table of results, so its version mixes with no other.
         is_superseded = new.redo is not None or (new.is_gone and not will_run)
         if old.is_stale(self._request.version):
@@ -473,8 +475,8 @@ class Planner:
         risks["known"] += 1
         if self._has_input and row is None:
             risks["lost"] += 1
-            risks["lost_unfinished"] += will_run
-            risks["lost_effects"] += old.has_effects or will_run
+            # The effects of a running row are not all known yet.
+            risks["lost_effects"] += old.has_effects or old.status == "running"
         elif self._has_reference and will_run:
             risks["edited"] += self._differs_from_reference(old, row) or bool(self._unreadable)
 
@@ -489,6 +491,13 @@ class Planner:
             self._counts["again"] or self._counts["checked"] or risks["starting"]
         )
 
+    def _may_repeat_effects(self) -> bool:
+        """Return True if the new rows may be gone rows with effects, under other ids."""
+        suspects = min(self._risks["added"], self._risks["lost_effects"])
+        if self._head.settings.id_column is None:
+            return suspects > 0
+        return suspects > _ORDINARY_TURNOVER and not self._allows("partial_input")
+
     def _stops(self) -> dict[Risk, str]:
         head = self._head
         request = self._request
@@ -502,18 +511,13 @@ class Planner:
         elif self._mixes():
             stops |= mixing(head, request.version, superseded=risks["superseded"])
         replaced = risks["added"] if self._allows("changed_input") else 0
-        if 2 * (risks["lost"] - replaced) > risks["known"]:
+        if 2 * (risks["lost"] - replaced) > risks["known"] and not self._allows("deleted_rows"):
             stops["partial_input"] = (
                 f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
-                "the input and its ids"
+                "the input and its ids, pass allow='deleted_rows' (--allow deleted_rows) if those "
+                "rows were deleted"
             )
-        elif risks["lost_unfinished"]:
-            stops["partial_input"] = (
-                f"The input lacks {risks['lost_unfinished']:,} rows whose runs would continue. "
-                "Cancel them"
-            )
-        are_distinct = head.settings.id_column is not None and self._allows("partial_input")
-        if risks["added"] and risks["lost_effects"] and not are_distinct:
+        if self._may_repeat_effects():
             stops["repeated_effects"] = (
                 f"{risks['lost_effects']:,} rows that may have effects are gone, and "
                 f"{risks['added']:,} new rows may be the same rows under other ids. Restore their "
@@ -550,20 +554,34 @@ class Planner:
             rows = [self._spool.row_at(edit.position) for edit in edits]
             positions = [edit.position for edit in edits]
             corrected = []
+            leaving = []
+            entries = await self._table.entries(positions)
             if self._has_input:
-                entries = await self._table.entries(positions)
-                for edit, old, row in zip(edits, entries, rows, strict=True):
-                    new = _withdrawn(edit, self._compared(old, row))
-                    if _is_corrected(old, new) or (new.is_gone and not new.has_run):
+                for old, row in zip(entries, rows, strict=True):
+                    new = self._compared(old, row)
+                    if _is_corrected(old, new):
                         corrected.append(new)
+                    if new.left_as is not None and old.left_as is None:
+                        leaving.append(new)
             changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
-            await _update(
+            await self._note_leaving([entry for entry in leaving if entry.has_run])
+            written = await _update(
                 self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
             )
+            # Another driver may have started a row since it was read.
+            noted = {entry.position for entry in leaving if entry.has_run}
+            await self._note_leaving(
+                [it for it in written if it.left_as and it.has_run and it.position not in noted]
+            )
+            await _update_inboxes(self._logs, self._table, entries, written)
+
+    async def _note_leaving(self, entries: Sequence[Entry]) -> None:
+        roots = [self._table.run_id(entry, 0) for entry in entries]
+        await asyncio.gather(*(note_leaving(self._logs, root) for root in roots))
 
     def _edited(self, edit: RowEdit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
-        entry = _withdrawn(edit, self._compared(entry, row))
+        entry = self._compared(entry, row)
         entry = self._queued(entry, is_selected=edit.is_selected and is_same)
         if entry.position in self._expired and entry.redo and row and row.content == entry.content:
             return replace(entry, redo=replace(entry.redo, task=row.task))
@@ -607,25 +625,33 @@ async def corrections(
         by_key = {row.key: row for row in rows}
         found = await table.positions_of(list(by_key)) if known else {}
         claims = [(at, partial(claim, by_key[key])) for key, at in found.items() if at < known]
+        entries = await table.update_many(claims)
         changed = [
             new
-            for old in await table.update_many(claims)
+            for old in entries
             if (not job or old.claim == (job, by_key[old.key].content))
             and (
                 _is_corrected(old, new := compared(old, by_key[old.key]))
-                or (new.moved, new.dropped) != (old.moved, old.dropped)
+                or (new.moved, new.dropped, new.left_as) != (old.moved, old.dropped, old.left_as)
             )
         ]
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
-        await _update(logs, table, changes, changed)
+        await _update_inboxes(logs, table, entries, await _update(logs, table, changes, changed))
         yield rows
 
 
-def _withdrawn(edit: RowEdit, entry: Entry) -> Entry:
-    """Return the entry, which is held if it is gone but has started since it was planned."""
-    if entry.is_gone and edit.status == "pending" and entry.status in ("running", "waiting"):
-        return replace(entry, correction=Correction(b"", None, None))
-    return entry
+def _has_left_after_effect(entry: Entry) -> bool:
+    is_unfinished = entry.left_as not in (None, "failed") and entry.status in ("waiting", "failed")
+    return is_unfinished and entry.has_effects
+
+
+async def _update_inboxes(
+    logs: RunLogs, table: BatchTable, before: Sequence[Entry], after: Sequence[Entry]
+) -> None:
+    """Withdraw or restore the inbox items of the rows that have just left or returned."""
+    withdrawn = {entry.position for entry in before if entry.left_as is not None}
+    moved = [it for it in after if (it.left_as is not None) != (it.position in withdrawn)]
+    await asyncio.gather(*(update_inbox(logs, table.run_id(it)) for it in moved if it.has_run))
 
 
 def _is_corrected(old: Entry, new: Entry) -> bool:
@@ -663,7 +689,7 @@ async def with_known_columns(
 
 async def _update(
     logs: RunLogs, table: BatchTable, changes: Sequence[tuple[int, Change]], corrected: list[Entry]
-) -> None:
+) -> list[Entry]:
     """Change rows, and allow effects only to the runs that have a corrected row's latest input."""
 
     async def fence(entry: Entry) -> None:
@@ -678,6 +704,7 @@ async def _update(
     started += [entry for entry in written if entry.position in unstarted and entry.input_changed]
     # A driver that had not seen the correction may have started or restored the earlier task.
     await asyncio.gather(*map(fence, started))
+    return written
 
 
 def mixing(head: Head, version: str, *, superseded: int = 0) -> dict[Risk, str]:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._input import InputRow
+from agentraft_ray.batch._outcomes import GONE, as_withdrawn
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
 __all__ = [
@@ -13,6 +14,7 @@ __all__ = [
     "claimed",
     "compared",
     "is_held",
+    "left",
     "placed",
     "queued",
     "registered",
@@ -57,7 +59,7 @@ def placed(entry: Entry, row: InputRow) -> Entry:
 
 def compared(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
-    entry = replace(entry, is_gone=False)
+    entry = _returned(entry)
     known = entry.correction
     redo = entry.redo
     if row.narrowing is not None and row.narrowing.content == entry.content:
@@ -75,6 +77,35 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     if redo and (known is None or known.content != row.content):
         redo = replace(redo, is_named=False)  # The user selected the row with another input.
     return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
+
+
+def left(entry: Entry) -> Entry:
+    """Return the entry of a row that a complete input lacks. Its unfinished run is withdrawn."""
+    if entry.is_gone:  # The user may have retried it by id since.
+        return entry
+    is_stopped = entry.status == "pending" and entry.redo and entry.redo.origin == "budget"
+    entry = _unqueued(replace(entry, is_gone=True))
+    if entry.status in ("succeeded", "cancelled") or entry.is_invalid:
+        return entry
+    return as_withdrawn(replace(entry, left_as="pending" if is_stopped else entry.status))
+
+
+def _restored(entry: Entry) -> Entry:
+    """Return an entry whose run may continue again."""
+    if entry.left_as is not None and entry.cause == GONE:
+        # A driver resumes such a row, and records its wait.
+        status = "waiting" if entry.log_index and not entry.redo else entry.left_as
+        entry = replace(entry, status=status, cause="", cause_kind="", reason="")
+    return replace(entry, left_as=None)
+
+
+def _returned(entry: Entry) -> Entry:
+    """Return the entry of a row that the input has. A run that has failed meanwhile is retried."""
+    if not entry.is_gone:
+        return entry
+    is_interrupted = entry.status == "failed" and entry.left_as not in (None, "failed")
+    entry = _restored(replace(entry, is_gone=False))
+    return replace(entry, status="pending", redo=Redo(origin="return")) if is_interrupted else entry
 
 
 def _needs_task(entry: Entry, task: TaskRecord) -> bool:
@@ -105,6 +136,10 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
     redo = request or entry.redo
     if is_held(entry, redo):
         return _unqueued(entry)
+    if entry.left_as is not None:
+        if request is None or not entry.has_run:
+            return entry
+        entry = _restored(entry)
     if not entry.has_run:
         is_revived = request is not None and entry.status == "cancelled"
         return replace(entry, status="pending", cause="", reason="") if is_revived else entry
@@ -139,6 +174,8 @@ def _unqueued(entry: Entry) -> Entry:
 
 def cancelled(entry: Entry) -> Entry:
     """Return the entry after cancellation. Cancelling a retry restores the previous status."""
+    if entry.left_as == "pending" and not entry.has_run:
+        entry = _restored(entry)
     redo = entry.redo
     if entry.status != "pending" or (redo is not None and redo.origin != "budget"):
         return _unqueued(entry)

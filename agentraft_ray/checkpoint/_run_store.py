@@ -695,6 +695,14 @@ class RunStore(ABC):
         """
 
     @abstractmethod
+    async def relist_waits(self, entries: Sequence[str]) -> None:
+        """Add entries to the index of waits again.
+
+        Args:
+            entries: Entries that were passed to `unlist_waits`.
+        """
+
+    @abstractmethod
     async def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits.
 

@@ -240,13 +240,17 @@ class LogTable:
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
             row.command_ids.setdefault(command_id, True)
-        for wait in entry.listed:
-            self.waits[self._span(wait)] = [wait]
+        self.list_waits(entry.listed)
         self.unlist_waits(entry.unlisted)
         if entry.committed >= 0:
             row.committed = entry.committed
         if entry.status == "finished":
             self._finish(entry.run_id, row, entry.outcome)
+
+    def list_waits(self, entries: Sequence[str]) -> None:
+        """Add entries to the index of waits."""
+        for wait in entries:
+            self.waits[self._span(wait)] = [wait]
 
     def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits."""
@@ -820,6 +824,15 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             waits = self.table.waits
             first, start, end = (bisect_right(waits, prefix + rest) for rest in ("", after, "\x7f"))
             return waits[start : min(end, start + count)], end - first
+
+    async def relist_waits(self, entries: Sequence[str]) -> None:
+        """Add entries to the index of waits again.
+
+        Args:
+            entries: Entries that were passed to `unlist_waits`.
+        """
+        with self._lock:
+            self.table.list_waits(entries)
 
     async def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits.

@@ -61,14 +61,11 @@ async def _rows(
     batches = defaultdict[str, dict[str, str]](dict)
     for run_id in filter(is_batch_run, run_ids):
         name, key, *_ = run_id.split(".")
-        batches[name][run_id] = f"k{key}"
+        batches[name][run_id] = key
     for name, keys in batches.items():
         with suppress(*ignored):
-            fields = BatchFields(logs, name)
-            index = (await fields.read(list(keys.values())))[2]
-            positions = {key: msgspec.msgpack.decode(data, type=int) for key, data in index.items()}
-            rows = await fields.rows(list(positions.values()))
+            rows = await BatchFields(logs, name).rows_by_key(set(keys.values()))
             for run_id, key in keys.items():
-                if key in positions and (row := rows.get(f"r{positions[key]}")):
+                if row := rows.get(key):
                     found[run_id] = msgspec.msgpack.decode(row, type=Entry)
     return found

@@ -54,6 +54,7 @@ from agentraft_ray.checkpoint._log.commands import (
     stored_command,
     wake_parent,
 )
+from agentraft_ray.checkpoint._log.lineage import is_withdrawn
 from agentraft_ray.checkpoint._log.reopening import amend, reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -112,12 +113,19 @@ class RunDecisions:
     """A run's log, together with the commands that its owner has not taken yet."""
 
     def __init__(
-        self, logs: RunLogs, fold: RunFold, pending: Sequence[ExternalCommand], *, replaced: bool
+        self,
+        logs: RunLogs,
+        fold: RunFold,
+        pending: Sequence[ExternalCommand],
+        *,
+        replaced: bool,
+        withdrawn: bool,
     ) -> None:
         self.state = fold.state
         self._logs = logs
         self._fold = fold
         self._is_replaced = replaced
+        self._is_withdrawn = withdrawn
         # A retry discards the commands of a finished run.
         self._pending = pending if fold.state.finished is None else ()
         self._reviews = [item for item in self._pending if isinstance(item, ReviewCommand)]
@@ -139,7 +147,9 @@ class RunDecisions:
                 fold.state.decisions.add(made)
         # A batch cancels the run that it replaces, but cannot cancel a failed run.
         has_failed = fold.state.finished is not None and fold.state.finished.outcome == "failed"
-        return cls(logs, fold, pending, replaced=has_failed and await is_replaced(logs, run_id))
+        replaced = has_failed and await is_replaced(logs, run_id)
+        withdrawn = (has_failed or fold.state.finished is None) and await is_withdrawn(logs, run_id)
+        return cls(logs, fold, pending, replaced=replaced, withdrawn=withdrawn)
 
     def has(self, command_id: str) -> bool:
         """Return True if the run has received a command. Raise WaitEnded if it came too late."""
@@ -171,6 +181,7 @@ class RunDecisions:
             wait
             for wait in open_waits(self.state)
             if not self.about(wait.id)
+            and (wait.is_about_effect or not self._is_withdrawn)
             and not self.is_sent_back(wait.step)
             and not (wait.about == "entity" and self._is_pending(Wake))
         ]
@@ -206,7 +217,7 @@ class RunDecisions:
         wait = find_wait(self.state, wait_id, with_stopped=False)
         if wait is None or self.about(wait_id) or self._obsolete_reason():
             raise self.ended(wait_id)
-        if self.is_sent_back(wait.step):
+        if self.is_sent_back(wait.step) or (self._is_withdrawn and not wait.is_about_effect):
             raise self.ended(wait_id)
         return wait
 
@@ -243,6 +254,8 @@ class RunDecisions:
         )
         if reason := self._obsolete_reason():
             how += f", and {reason}"
+        elif self._is_withdrawn:
+            how += ", and its row has left the input of its batch"
         return WaitEnded(
             f"run {run_id}: the wait {wait_id:.64} has ended{how}. Review the run again.",
             run_id=run_id,

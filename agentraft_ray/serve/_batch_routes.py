@@ -266,7 +266,8 @@ async def retry_batch_rows(
             return "The row has succeeded."
         if is_held(entry, Redo(is_named=is_named)):
             return (
-                "The row is held, because its input has changed. Check it, and select it directly."
+                "The row is held, because its input has changed or is gone. Check it, and select "
+                "it directly."
             )
         positions.append(entry.position)
         return None

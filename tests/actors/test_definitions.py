@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._worker.check_ids import check_ids
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors import hosting, pipelines
 from agentraft_ray.actors.definitions import definition_of, load_compiled
@@ -73,7 +74,7 @@ def test_step_verifier_is_serialized_with_pipeline() -> None:
         [Step("add", lambda ctx: {"total": 3}, verifier=SchemaVerifier(Sum, name="sum"))]
     )
     found = load_compiled(definition(pipeline))
-    assert found.plan.policies.step_verifiers == (pipeline.block[0].verifier.identity,)
+    assert found.plan.step(0).checks == check_ids(pipeline.block[0].verifier)
     assert found.verifier_of(0).name.endswith("+step:sum")
 
 

@@ -35,7 +35,7 @@ async def store_with(definition: bytes) -> InMemoryCheckpointStore:
     async with wrap(PIPELINE, store=store) as coordinator:
         await coordinator.run(Task("Reply", id="r"))
     await store.put_document(
-        f"definition:{coordinator.compiled.plan.fingerprint.hex()}", definition
+        f"definition:{coordinator.compiled.plan.definition_id.hex()}", definition
     )
     return store
 

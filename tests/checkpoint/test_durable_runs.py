@@ -196,7 +196,7 @@ async def test_encrypted_run_leaves_no_plain_text_on_server(own_server: TestServ
         assert (await first.resume("r")).success
         await store.save(Checkpoint("by-hand", 0, SECRET, SECRET, 1))
         plan = await client.logs.admitted_plan("r")
-        await store.put_document(document_name(plan.fingerprint), SECRET.encode())
+        await store.put_document(document_name(plan.definition_id), SECRET.encode())
     stored = b"".join(
         path.read_bytes() for path in own_server.directory.rglob("*") if path.is_file()
     )

@@ -174,6 +174,10 @@ async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
     assert chain.calls == calls
 
 
+class Judge(RulesVerifier):
+    is_judge = True
+
+
 @pytest.mark.parametrize(
     ("options", "changed"),
     [
@@ -181,7 +185,7 @@ async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
         ({"names": "ab"}, "'c' was removed"),
         ({"names": "acb"}, "differs"),
         ({"names": "xabc"}, r"step 'x' is new, step 'a' differs \(after\)\. Resume"),
-        ({"verifier": RulesVerifier(min_length=3)}, r"policies differ \(verifier\)"),
+        ({"verifier": Judge()}, r"policies differ \(verifier\)"),
     ],
 )
 async def test_resume_with_changed_pipeline_names_the_change(

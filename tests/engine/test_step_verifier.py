@@ -263,6 +263,7 @@ async def test_resume_error_names_step_whose_verifier_changed() -> None:
         await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).run(Task("t", id="r"))
     ).status == "waiting"
     steps[0].verifier = RulesVerifier(min_length=2)
+    steps[0].verifier.is_judge = True
     with pytest.raises(FingerprintMismatch, match="step 'a' has a different `verifier`"):
         await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).resume("r")
 

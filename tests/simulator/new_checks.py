@@ -62,13 +62,14 @@ def check_new_verifier(run: str, stored: list[bytes], rng: Random) -> list[str]:
 def fork_with_verifiers(
     origin: RunState, stored: list[bytes], own: tuple[str, ...], run: str = "fork"
 ) -> list[bytes]:
-    """Return the log of a fork with these further checks, or [] if it must run a step."""
+    """Return the log of a fork with these further judges, or [] if it must run a step."""
     old, records = origin.plan, list(map(decode_record, stored))
     block = tuple(
         replace(step, checks=(*step.checks, new)) if new else step
         for step, new in zip(old.spec.block, own, strict=True)
     )
-    plan = plan_of(replace(old.spec, block=block, policies=replace(old.policies, budget=None)))
+    policies = replace(old.policies, step_verifiers=own, budget=None)
+    plan = plan_of(replace(old.spec, block=block, policies=policies))
     kept = kept_outputs(origin, plan, (), (), "retry")
     if kept is None:
         return []

@@ -13,6 +13,7 @@ from agentraft_ray._engine.manager.held_runs import CHUNK_RUNS, HeldRuns
 from agentraft_ray._engine.manager.restoring import RunRestorer
 from agentraft_ray._protocol.records import RunParked, needs_operator
 from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.lineage import is_withdrawn
 from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
@@ -101,6 +102,8 @@ class OrphanFinder(Generic[P]):
         # These errors are reported when the run is restored.
         with contextlib.suppress(LogCorrupted, RunNotFound, RunExpired):
             if is_partial((await self._logs.first_record(run_id)).forked_from, meta):
+                return False
+            if await is_withdrawn(self._logs, run_id):
                 return False
             if (
                 fingerprints is not None

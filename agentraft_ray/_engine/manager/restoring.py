@@ -30,6 +30,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.lineage import is_withdrawn
 from agentraft_ray.checkpoint._log.log_watcher import Condition, LogWatcher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import Acknowledged, RunLogs
@@ -40,6 +41,7 @@ from agentraft_ray.errors import (
     OwnershipLost,
     RunExpired,
     RunNotFound,
+    RunWaiting,
 )
 from agentraft_ray.telemetry._tracing import RunTrace, traced
 
@@ -259,6 +261,13 @@ class RunRestorer(Generic[P]):
             return None
         if pending.is_released or (self._scheduler.is_draining and self._held.persistent):
             self.give_up(pending, self._held.closed_error(run_id))
+            return None
+        if await is_withdrawn(self._logs, run_id):
+            message = (
+                f"run {run_id} does not continue, because its row has left the input of its batch. "
+                "Restore the row, or retry it by its id."
+            )
+            self.give_up(pending, RunWaiting(message, run_id=run_id, reason="its row is gone"))
             return None
         admitted = await self._logs.admitted(run_id)
         if self._enters_service(pending):

@@ -46,7 +46,7 @@ from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.execution import Backoff, Pause
 from agentraft_ray._worker.journal.failures import encode_failure
-from agentraft_ray.checkpoint._log.lineage import CORRECTED
+from agentraft_ray.checkpoint._log.lineage import CORRECTED, WITHDRAWN
 from agentraft_ray.checkpoint._log.sanitize import described
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
@@ -54,6 +54,10 @@ from agentraft_ray.guard._rules import blocked_error
 
 __all__ = ["EffectCall", "EffectResultLost"]
 
+_ROW_CHANGES = {
+    CORRECTED: "the input of this batch row has changed. Retry the row by its id",
+    WITHDRAWN: "this batch row has left the input. Restore the row, or retry it by its id",
+}
 _MAX_LIST_CHARS = 1_000
 _SUSPENDED = (
     "its function did not finish, because a call inside it had to wait; 'no' runs the function "
@@ -307,11 +311,10 @@ class EffectCall(StepCall):
     async def _check_lineage(self, ledger: LedgerView) -> None:
         """End the step if the run may not start effects, or ask a human if a log has expired."""
         if ledger.replaced_by:
-            reason = (
-                "the input of this batch row has changed. Retry the row by its id"
-                if ledger.replaced_by == CORRECTED
-                else f"run {ledger.replaced_by!r} has replaced this run. Continue or cancel that "
-                "run, or create a new fork"
+            reason = _ROW_CHANGES.get(
+                ledger.replaced_by,
+                f"run {ledger.replaced_by!r} has replaced this run. Continue or cancel that run, "
+                "or create a new fork",
             )
             message = f"the effect {self.public_name!r} did not start, because {reason}."
             await self.execution.abort_with(NonRetryableError(message))

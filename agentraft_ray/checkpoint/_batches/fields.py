@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -14,6 +14,10 @@ from agentraft_ray.errors import LogCorrupted
 class _Head(msgspec.Struct):
     salt: bytes
     size: int = 0
+
+
+class _Row(msgspec.Struct):
+    left_as: str | None = None
 
 
 class BatchFields:
@@ -48,6 +52,18 @@ class BatchFields:
             if data is not None
         }
         return version, (head.salt, head.size), found
+
+    async def rows_by_key(self, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the encoded rows that have these keys, using two reads."""
+        index = (await self.read([f"k{key}" for key in keys]))[2]
+        positions = {key[1:]: msgspec.msgpack.decode(data, type=int) for key, data in index.items()}
+        rows = await self.rows(list(positions.values()))
+        return {key: rows[f"r{at}"] for key, at in positions.items() if f"r{at}" in rows}
+
+    async def is_withdrawn(self, key: str) -> bool:
+        """Return True if a row has an `Entry.left_as`, or no longer exists."""
+        row = (await self.rows_by_key([key])).get(key)
+        return row is None or msgspec.msgpack.decode(row, type=_Row).left_as is not None
 
     async def rows(self, positions: Sequence[int]) -> dict[str, bytes]:
         """Return encoded rows by field, or raise `LogCorrupted` if a row was removed."""

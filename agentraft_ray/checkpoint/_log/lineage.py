@@ -8,7 +8,7 @@ runs, and has a term that increases whenever another run gains the right to star
 
 In any order of these operations, either the effect does not run or the next run finds its start.
 A parent stops the effects of a child run and its descendants in the same way. A run has no table
-until it is forked or stopped, or its task is corrected.
+until it is forked or stopped, or its task is corrected or leaves its batch.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.checkpoint._batches.fields import BatchFields
 from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
@@ -45,6 +47,9 @@ _MAX_CONFLICTS = 100
 CORRECTED = "a corrected input"
 """The sentinel value of `LedgerView.replaced_by` for a run whose task is outdated."""
 
+WITHDRAWN = "a deleted row"
+"""The sentinel value of `LedgerView.replaced_by` for a run that `is_withdrawn`."""
+
 
 class _Lineage(msgspec.Struct):
     """The content of a lineage's table.
@@ -58,6 +63,7 @@ class _Lineage(msgspec.Struct):
         task: The digest of the task that a run must have to start effects, or None for any task.
         stopped: The child runs that must not start effects, each with the parent that has stopped
             it and the length of that parent's log.
+        has_left: Whether the lineage's batch row has ever left its input. See `is_withdrawn`.
     """
 
     admitted_at: float = 0.0
@@ -67,6 +73,7 @@ class _Lineage(msgspec.Struct):
     unread: dict[str, set[str]] = {}
     task: bytes | None = None
     stopped: dict[str, tuple[str, int]] = {}
+    has_left: bool = False
 
     def add(self, origin: str, fork_id: str) -> None:
         self.unread[fork_id] = {*self.unread.setdefault(origin, set()), origin}
@@ -164,6 +171,36 @@ async def require_task(
     raise table.contention()
 
 
+async def note_leaving(logs: RunLogs, root: str) -> None:
+    """Make the runs of a batch row read that row before they continue. See `is_withdrawn`."""
+    table = _Table(logs, root, "", 0.0)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if lineage.has_left:
+            return
+        await watch_lineage(logs.store, root)
+        lineage.has_left = True
+        if await table.write(lineage):
+            return
+    raise table.contention()
+
+
+async def is_withdrawn(logs: RunLogs, run_id: str) -> bool:
+    """Return True if a run belongs to a batch row that has left its input, and must not continue.
+
+    The row alone decides, so one write withdraws or restores all its runs and their children.
+    """
+    if not is_batch_run(run_id):
+        return False
+    root = ".".join(run_id.split(".")[:2])
+    return await _is_withdrawn(logs, root, await _Table(logs, root, "", 0.0).read())
+
+
+async def _is_withdrawn(logs: RunLogs, root: str, lineage: _Lineage) -> bool:
+    name, _, key = root.partition(".")
+    return lineage.has_left and await BatchFields(logs, name).is_withdrawn(key)
+
+
 async def _table_of(logs: RunLogs, run_id: str) -> _Table:
     """Return the table of a run's lineage. A run that does not exist yet starts its own."""
     with contextlib.suppress(RunNotFound, RunExpired):
@@ -226,6 +263,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             return LedgerView(stopped=stopped or run_id)
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
+        if await _is_withdrawn(logs, table.root, lineage):
+            replaced_by = WITHDRAWN
         if not lineage.origins or not reads_logs:
             lacks = bool(lineage.unread.get(run_id))
             return LedgerView(
@@ -301,6 +340,8 @@ async def _check_ancestors(logs: RunLogs, child: set[str], parent: str) -> tuple
             parent = active
         if parent in lineage.stopped:
             return "", parent
+        if await _is_withdrawn(logs, table.root, lineage):
+            return WITHDRAWN, ""
         if task is not None and lineage.excludes(task):
             return CORRECTED, ""
         child = {table.root, *lineage.origins}

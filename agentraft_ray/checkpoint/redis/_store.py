@@ -577,6 +577,14 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         elif entry.reopens:
             state.writer.note("reopen", entry.run_id)
 
+    async def relist_waits(self, entries: Sequence[str]) -> None:
+        """Add entries to the index of waits again.
+
+        Args:
+            entries: Entries that were passed to `unlist_waits`.
+        """
+        await self._change_waits(entries, ())
+
     async def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits.
 

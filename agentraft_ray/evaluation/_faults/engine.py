@@ -603,7 +603,8 @@ class _Driver:
         few = [task.id for task in rows()] if len(indexes) <= _FIRST_TASKS else []
         if not few or len(await batch.rows(ids=few, status="succeeded", refresh=False)) < len(few):
             # Each round passes only its rows. They have no effects, and the name covers their code.
-            reason = (await batch.run(allow=RISKS, progress=self._campaign.on_progress)).reason
+            allow = set(RISKS) - {"deleted_rows"}
+            reason = (await batch.run(allow=allow, progress=self._campaign.on_progress)).reason
         ids = iter(pending)
         while page := list(itertools.islice(ids, _PAGE_ROWS)):
             for row in await batch.rows(ids=page, status=["succeeded", "failed"], refresh=False):

@@ -724,6 +724,7 @@ spec:
                   enum:
                   - changed_effects
                   - changed_input
+                  - deleted_rows
                   - expired_name
                   - lost_decisions
                   - mixed_versions
@@ -731,7 +732,7 @@ spec:
                   - repeated_effects
                   - stored_input
                   type: string
-                maxItems: 8
+                maxItems: 9
                 type: array
                 description: The risks to accept if the batch continues with another input or image.
               schedule:

@@ -1,0 +1,25 @@
+"""The inbox items of a row that has left the input, or has returned. See decision 0167."""
+
+from __future__ import annotations
+
+import contextlib
+
+from agentraft_ray._protocol.waits import wait_entries
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
+
+__all__ = ["update_inbox"]
+
+
+async def update_inbox(logs: RunLogs, run_id: str) -> None:
+    """List exactly those waits of a run and its descendants that a reviewer can decide."""
+    with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
+        run = await RunDecisions.read(logs, run_id)
+        shown = {wait.entry(run.state) for wait in run.undecided()}
+        hidden = set(wait_entries(run.state)) - shown
+        await logs.store.relist_waits(index_entries(logs.cipher, run_id, shown))
+        await logs.store.unlist_waits(index_entries(logs.cipher, run_id, hidden, all_keys=True))
+        for child in run.state.children:
+            await update_inbox(logs, child)
