@@ -16,7 +16,7 @@ from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["read_rows"]
+__all__ = ["read_rows", "row_of"]
 
 
 async def read_rows(
@@ -37,11 +37,12 @@ async def read_rows(
     rows = []
     for entry, result in results:
         output = output_type.decode(result.output or next(large)) if result else None
-        rows.append(_row(table, entry, output, tasks.get(entry.position)))
+        rows.append(row_of(table, entry, output, tasks.get(entry.position)))
     return rows
 
 
-def _row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
+def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
+    """Return the public form of an entry, with its decoded output and the task of its run."""
     run_id = table.run_id(entry) if entry.has_run else None
     result = entry.result
     return BatchRow(

@@ -11,10 +11,10 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, get_type_hints
 
 import msgspec
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, create_model
 
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._protocol.waits import find_wait
@@ -22,15 +22,15 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
-from agentraft_ray.batch import AsyncBatch, RowFilter, RowOutcome, RowStatus
+from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
+from agentraft_ray.batch._row_reading import row_of
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.serve._form import text_of
-from agentraft_ray.taxonomy import CostView
 
 __all__ = [
     "BatchPages",
@@ -63,35 +63,32 @@ _SORT_KEYS: dict[RowSort, Callable[[Entry], Any]] = {
 }
 
 
-class RowView(BaseModel):
+# The fields of `BatchRow` that `RowView` shortens. It has all others as they are.
+_PREVIEWED = ("inputs", "output", "answer", "effects")
+_COPIED: dict[str, Any] = {
+    name: (kind, ...) for name, kind in get_type_hints(BatchRow).items() if name not in _PREVIEWED
+}
+_CopiedFields = create_model("_CopiedFields", **_COPIED)
+
+
+class RowView(_CopiedFields):  # type: ignore[misc, valid-type]
     """A preview of one row of a batch. Read the row's run for the complete values.
 
-    `inputs` and `output` map up to 20 fields to shortened text, or are null if unavailable. A value
-    without fields, such as a string, appears under the key "". For a waiting row, `output` is the
-    output that awaits approval, and `digest` is the id of that wait, or of a step start.
+    It has every field of `BatchRow`. `inputs`, `output` and `answer` map up to 20 fields to
+    shortened text, or are null if unavailable. A value without fields, such as a string, appears
+    under the key "". For a waiting row, `output` is the output that awaits approval, and `digest`
+    is the id of that wait, or of a step start.
     `disputed` names the fields of `output` on which the voters did not agree.
     """
 
-    position: int
-    id: str | None
-    status: RowStatus
     outcome: RowOutcome
     blocked_actions: int
-    cause: str
-    reason: str
-    attempts: int
-    cost: CostView
     effects: list[str]
-    run_id: str | None
-    input_changed: bool
-    outdated: bool
-    accepted: str | None
-    edited_by: str | None
-    pipeline_version: str | None
+    answer: dict[str, str] | None
     inputs: dict[str, str] | None = None
     output: dict[str, str] | None = None
     digest: str | None = None
-    disputed: list[str] = []
+    disputed: list[str] = Field(default_factory=list)
 
 
 class RowPage(BaseModel):
@@ -230,26 +227,16 @@ class BatchPages(AsyncBatch):
 
     async def _view(self, table: BatchTable, entry: Entry) -> RowView:
         result = entry.result
+        public = row_of(table, entry, None, None)
         row = RowView(
-            position=entry.position,
-            id=entry.id,
-            status=entry.status,
+            **{name: getattr(public, name) for name in _COPIED},
             outcome=entry.outcome,
             blocked_actions=entry.blocked,
-            cause=entry.cause,
-            reason=entry.reason,
-            attempts=entry.attempts,
-            cost=entry.cost.cost().view(),
             effects=[
                 f"{effect.name} {abbreviated(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
                 for effect in entry.effects[:_MAX_FIELDS]
             ],
-            run_id=table.run_id(entry) if entry.has_run else None,
-            input_changed=entry.input_changed,
-            outdated=entry.is_outdated,
-            accepted=(result.accepted or None) if result else None,
-            edited_by=(result.edited_by or None) if result else None,
-            pipeline_version=(result or entry).version or None,
+            answer=None if public.answer is None else _preview(public.answer),
         )
         if result is not None and result.output is not None and entry.status != "waiting":
             row.output = _preview(decode_output(result.output))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray.batch import BatchRow
 from agentraft_ray.serve._auth import Approval, new_token
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 from tests.batch.test_new_checks import Office, classifier
@@ -56,6 +58,8 @@ async def test_batch_routes_return_status_failure_causes_and_rows() -> None:
             "billing",
             400,
         )
+        assert {field.name for field in dataclasses.fields(BatchRow)} <= row.keys()
+        assert (row["score"], row["finding"]) == (0, None)
         [invalid] = (await get(server, "/rows", status="failed", cause="MissingId"))["rows"]
         assert (invalid["position"], invalid["run_id"], invalid["inputs"]) == (6, None, None)
 
