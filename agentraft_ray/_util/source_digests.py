@@ -181,7 +181,7 @@ def _compiled(source: str) -> tuple[set[CodeType], dict[tuple[str, int], list[_D
     for node in ast.walk(tree):
         if isinstance(node, ast.Lambda):
             nodes.setdefault(("<lambda>", node.lineno), []).append(node)
-        elif isinstance(node, _Definition):
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             line = min(it.lineno for it in (node, *node.decorator_list))
             nodes.setdefault((node.name, line), []).append(node)
     return codes, nodes

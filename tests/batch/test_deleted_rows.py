@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Coordinator, Pipeline, Step, StepContext, wrap
+from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import InvalidConfig, PlanRejected, WaitEnded
+from agentraft_ray.serve._services import LocalHost
 
 pytestmark = pytest.mark.slow
 
@@ -118,7 +119,6 @@ async def test_approved_row_is_continued_by_no_route(shop: Shop) -> None:
     [row] = await batch.rows(ids=["3"])
     for run_id in {row.run_id, wait.run_id}:
         assert "its row has left the input" in (await coordinator.resume(run_id)).error
-    await coordinator.resume_all()
     await batch.run()
     await batch.continue_decided()
     await batch.retry(status="cancelled")
@@ -127,6 +127,24 @@ async def test_approved_row_is_continued_by_no_route(shop: Shop) -> None:
 
     assert (await shop.run(ALL)).succeeded == 4
     assert (sorted(shop.bank), shop.reads[3]) == ([1, 2, 3, 4], 1)
+
+
+@pytest.mark.parametrize("shop", ["chain"], indirect=True)
+async def test_server_recovers_other_runs_but_no_withdrawn_row(shop: Shop) -> None:
+    await shop.run(ALL)
+    await shop.decide("accept")
+    await shop.run(WITHOUT_3)
+    coordinator = shop.coordinators[0]
+    await coordinator.run(Task("Pay", {"order": 3}, id="other"))
+    await shop.close()
+    await shop.decide("accept")
+    host = LocalHost(shop.client, {"orders": coordinator.compiled}, adopt_s=0.01)
+    await host.open()
+    try:
+        await shop.client.result("other")
+    finally:
+        await host.close()
+    assert shop.bank.count(3) == 1
 
 
 async def test_row_with_an_effect_is_held_until_it_is_retried_by_id(shop: Shop) -> None:

@@ -131,6 +131,15 @@ def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> N
     assert "street,output,steps_ship,status,reason\n'=Elm," in (project / "planned.csv").read_text()
 
 
+@pytest.mark.slow
+def test_input_may_lose_most_rows_on_request(agentraft: Agentraft, project: Path) -> None:
+    agentraft(*run_command(project, "lost", 3))
+    command = run_command(project, "lost", 1)
+    assert "--allow deleted_rows" in agentraft(*command, code=2).err
+    agentraft(*command, "--allow", "deleted_rows")
+    assert agentraft("batch", "export", "lost", "lost.jsonl").out == "Exported 1 row.\n"
+
+
 def test_failing_rows_do_not_flood_the_terminal(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

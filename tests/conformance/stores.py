@@ -1154,6 +1154,8 @@ class StoreConformance:
             await writer.write(b"decided", unlisted=(first,))
             await store.unlist_waits([first, second, f"x{first}"])
             assert await store.list_waits(name, "", 9) == ([third], 1)
+            await store.relist_waits([third, first])
+            assert await store.list_waits(name, "", 9) == ([first, third], 2)
 
     async def test_table_writes_compare_the_version(self) -> None:
         """Check that a table write succeeds only if the expected version matches."""

@@ -46,6 +46,34 @@ FIRST = Pipeline([Step("reply", first_reply, needs_approval=True)], "tickets")
 SECOND = Pipeline([Step("reply", second_reply, version="2")], "tickets")
 
 
+def test_edited_check_and_deleted_row(cluster: Cluster, tmp_path: Path) -> None:
+    name = uuid.uuid4().hex
+
+    def offer(ctx: Any) -> int:
+        refund(str(tmp_path), ctx.task.id)
+        return int(ctx.task.inputs["id"])
+
+    def night(ids: list[int], *limits: int) -> Any:
+        checks = [lambda output, limit=limit: output <= limit for limit in limits]
+        coordinator = wrap(Step("offer", offer, verifier=checks), cluster=cluster)
+        return coordinator.batch(
+            [{"id": it} for it in ids], name=name, id_column="id", goal="Offer"
+        )
+
+    night([1, 2, 30], 100).run()
+    assert night([1, 2, 30], 100).run().stale == 0
+    batch = night([1, 2, 30], 100, 20)
+    assert batch.plan("retry", stale=True).checked == 3
+    assert batch.retry(stale=True, on_reject="review").waiting == 1
+    assert night([1, 2], 100, 20).run().state == "finished"
+    batch = night([1, 2, 30], 100, 20)
+    assert batch.run().waiting == 1
+    [row] = batch.rows(status="waiting")
+    assert batch.accept(cause=row.cause, note="Agreed with the customer.") == 1
+    assert batch.run().succeeded == 3
+    assert sorted((tmp_path / "refunds").read_text().split()) == ["1", "2", "30"]
+
+
 def test_batch_is_approved_retried_and_exported(cluster: Cluster, tmp_path: Path) -> None:
     rows = [{"id": number, "folder": str(tmp_path)} for number in range(4)]
     coordinator = wrap("tests.ray.test_batch:FIRST", cluster=cluster)
