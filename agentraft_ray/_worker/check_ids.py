@@ -177,7 +177,7 @@ class _Description:
         is_own = callable(value) and is_application(type(value).__module__, ())
         if is_own or isinstance(value, partial) or inspect.isroutine(value):
             return self._callable(value)
-        if _is_frozen(type(value)):
+        if _is_frozen(type(value)) and not is_library(type(value).__module__):
             return self._named(_fields_of(value))
         return None
 
@@ -217,6 +217,8 @@ class _Description:
         others = [function for name in names for function in _definitions(kind, name)]
         # A field that the check only reads may have a setter, and is still a setting.
         state = _assigned_by(methods) | (_assigned_by(others) - _named_by(methods))
+        # The identity of a built-in base class has its settings, without keys and local paths.
+        state |= _assigned_by(it for it in constructors if not _is_own(it))
         fields = self._named(_without(_fields_of(instance), state))
         return self._methods([*methods, *constructors]), fields
 

@@ -141,7 +141,9 @@ async def test_server_recovers_other_runs_but_no_withdrawn_row(shop: Shop) -> No
     host = LocalHost(shop.client, {"orders": coordinator.compiled}, adopt_s=0.01)
     await host.open()
     try:
-        await shop.client.result("other")
+        async with asyncio.timeout(60):
+            while not await shop.client.has_ended("other"):
+                await asyncio.sleep(0.01)
     finally:
         await host.close()
     assert shop.bank.count(3) == 1

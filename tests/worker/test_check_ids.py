@@ -57,7 +57,7 @@ CHECKS = {
     "tuple": "check = partial(at_most, limit=(1, frozenset({'a', 'b', 'c', LIMIT})))",
     "pattern": "match = re.compile('LIMIT').match\ncheck = partial(at_most, limit=match)",
     "frozen dataclass": (
-        "Rule = dataclasses.make_dataclass('Rule', ['limit'], frozen=True)\n"
+        "@dataclasses.dataclass(frozen=True)\nclass Rule:\n    limit: int\n"
         "check = partial(at_most, limit=Rule(LIMIT))"
     ),
     "factory": "def make(limit):\n    return lambda output: output <= limit\ncheck = make(LIMIT)",
@@ -198,7 +198,8 @@ def test_version_replaces_source_and_arguments(load: Load, source: str) -> None:
             "    def count(self):\n        self.calls += 1\ncheck = Counts()"
         ),
         (
-            "class Counts:\n    @functools.cached_property\n    def limit(self):\n        return 5\n"
+            "class Counts:\n    @functools.cached_property\n"
+            "    def limit(self):\n        return 5\n"
             "    def __call__(self, output):\n        self.last = output\n"
             "        return output < self.limit\ncheck = Counts()"
         ),
