@@ -27,7 +27,6 @@ from agentraft_ray.pipeline import Step
 from agentraft_ray.verifier._combined import CombinedVerifier, leaves_of, member_id
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import as_verifier, members_of
-from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.schema import SchemaVerifier
 
 __all__ = [
@@ -43,7 +42,6 @@ TYPE_CHECK = "type."  # The start of the id of the validators of an output type.
 _VERDICT_METHODS = ("verify", "verify_now", "second_opinion")
 _POST_INITS = ("__post_init__", "__attrs_post_init__", "model_post_init")
 _CONSTRUCTORS = ("__init__", *_POST_INITS)
-_DEFAULT_RULES = RulesVerifier().identity
 
 
 def check_ids(verifier: Verifier) -> tuple[str, ...]:
@@ -85,11 +83,12 @@ def check_distinct(step: Step, general: Verifier, ids: Iterable[str]) -> None:
 
 def check_names(step: Step, general: Verifier) -> tuple[str, ...]:
     """Return the names of a step's checks at any depth, without the default rules."""
+    from agentraft_ray.verifier.rules import RulesVerifier  # noqa: PLC0415 - slow import
+
+    default = RulesVerifier().identity
     own = _own_verifier(step)
     leaves = [*leaves_of(general), *(leaves_of(own) if own else ())]
-    return tuple(
-        sorted(it.name for it in leaves if not it.is_judge and it.identity != _DEFAULT_RULES)
-    )
+    return tuple(sorted(it.name for it in leaves if not it.is_judge and it.identity != default))
 
 
 def judges_identity(verifier: Verifier) -> str:

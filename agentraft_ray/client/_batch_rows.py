@@ -13,8 +13,8 @@ import msgspec
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import is_batch_run
-from agentraft_ray.checkpoint._batches.fields import BatchFields
 from agentraft_ray.checkpoint._batches.table import Entry
+from agentraft_ray.checkpoint._log.batch_fields import BatchFields
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.client._views import RunSummary

@@ -30,8 +30,8 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._util.identity import is_batch_run
-from agentraft_ray.checkpoint._batches.fields import BatchFields
 from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
+from agentraft_ray.checkpoint._log.batch_fields import BatchFields
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
 from agentraft_ray.checkpoint._log.traces import CallReader

@@ -1,4 +1,4 @@
-"""The encrypted fields of a batch's table."""
+"""The encrypted fields of a batch's table. A run reads them to find its own row."""
 
 from __future__ import annotations
 
