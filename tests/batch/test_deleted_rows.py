@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, Vote, wrap
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, Decision, WaitView
@@ -33,6 +33,7 @@ class Shop:
         self.bank: list[int] = []
         self.reserved: list[int] = []
         self.steps = self.chain()
+        self.options: dict[str, Any] = {}
 
     def chain(self) -> list[Step]:
         read = Step("read", self.read, needs_approval=lambda output: output == 3)
@@ -52,7 +53,7 @@ class Shop:
 
     async def night(self, orders: Iterable[int], **settings: Any) -> AsyncBatch:
         await self.close()
-        self.coordinators.append(wrap(Pipeline(self.steps), store=self.store))
+        self.coordinators.append(wrap(Pipeline(self.steps), store=self.store, **self.options))
         rows = [{"order": order} for order in orders]
         settings = {"name": "orders", "id_column": "order", "goal": "Pay"} | settings
         return self.coordinators[0].batch(rows, **settings).aio
@@ -213,6 +214,46 @@ async def test_row_in_flight_starts_no_effect_until_it_returns(shop: Shop, in_ch
     assert 3 not in shop.reserved
     assert (await shop.run(ALL)).succeeded == 4
     assert sorted(shop.reserved) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("shop", ["chain"], indirect=True)
+async def test_row_of_an_interrupted_job_leaves_and_returns(shop: Shop) -> None:
+    has_started = asyncio.Event()
+
+    async def pay(ctx: StepContext) -> str:
+        if ctx.task.inputs["order"] == 3 and not has_started.is_set():
+            has_started.set()
+            await asyncio.Future()
+        return await shop.pay(ctx)
+
+    shop.steps = [Step("pay", pay)]
+    await shop.run(WITHOUT_3)
+    running = asyncio.create_task((await shop.night(ALL)).run())
+    await has_started.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert (await shop.run([*WITHOUT_3, 5])).state == "finished"
+    assert 3 not in shop.bank
+    assert (await shop.run([*ALL, 5])).succeeded == 5
+
+
+@pytest.mark.parametrize("on_undecided", ["ask", "fail"])
+@pytest.mark.parametrize("shop", ["chain"], indirect=True)
+async def test_disputed_vote_leaves_and_returns(shop: Shop, on_undecided: Any) -> None:
+    async def read(ctx: StepContext) -> int:
+        order = await shop.read(ctx)
+        return 30 if (order, ctx.voter) == (3, "b") else order
+
+    shop.steps = [Step("read", read, vote=Vote(voters=[["a", "b"]])), Step("pay", shop.pay)]
+    shop.options = {"on_undecided": on_undecided}
+    await shop.run(ALL)
+    assert len(await shop.waits()) == 1
+    await shop.run(WITHOUT_3)
+    assert not await shop.waits()
+    await shop.run(ALL)
+    await shop.decide("accept", 3)
+    assert (await shop.run(ALL)).succeeded == 4
+    assert (sorted(shop.bank), shop.reads[3]) == ([1, 2, 3, 4], 2)
 
 
 async def test_row_returns_with_other_content(shop: Shop) -> None:
