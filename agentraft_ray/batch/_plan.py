@@ -8,11 +8,21 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
-__all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "dropped_warning", "reject"]
+__all__ = [
+    "RISKS",
+    "Allow",
+    "BatchPlan",
+    "Risk",
+    "checked_risks",
+    "dropped_warning",
+    "reject",
+    "unchecked_warning",
+]
 
 Risk = Literal[
     "changed_effects",
     "changed_input",
+    "deleted_rows",
     "expired_name",
     "lost_decisions",
     "mixed_versions",
@@ -45,12 +55,15 @@ class BatchPlan:
         stale: The rows whose result or unfinished run belongs to another version of the pipeline.
         gone: The rows that the input no longer contains.
         erased: The rows that were erased, and never run again.
+        withdrawn: The number of unfinished rows that leave the input with this command.
         renamed: The number of documents that have a new path, and keep their row.
         renamed_ids: The new ids of the first ten such rows, by their old ids.
         gone_decided: The number of rows with decisions that may have returned under other ids.
         gone_decided_ids: The ids of the first ten such rows.
         again: The number of rows that will run again, without those in `checked`.
         checked: The number of rows whose stored outputs are only checked by new verifiers.
+        unchecked: The number of rows that stay stale, and differ only in their checks.
+        unchecked_open: The number of rows in `unchecked` whose runs have not ended.
         expired: The number of stale rows in `again` whose log has expired.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
@@ -77,12 +90,15 @@ class BatchPlan:
     stale: int = 0
     gone: int = 0
     erased: int = 0
+    withdrawn: int = 0
     renamed: int = 0
     renamed_ids: dict[str, str] = field(default_factory=dict)
     gone_decided: int = 0
     gone_decided_ids: tuple[str, ...] = ()
     again: int = 0
     checked: int = 0
+    unchecked: int = 0
+    unchecked_open: int = 0
     expired: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
@@ -125,6 +141,8 @@ class BatchPlan:
             yield f"{self.erased:,} erased rows are skipped."
         if self.dropped_columns:
             yield dropped_warning(self.dropped_columns)
+        if self.unchecked:
+            yield unchecked_warning(self.unchecked, self.unchecked_open)
         if self.expired:
             yield (
                 f"{self.expired:,} rows run again from the start, because their logs have expired. "
@@ -134,6 +152,11 @@ class BatchPlan:
             yield (
                 f"The input has {self.ignored:,} new, edited or removed rows that this command "
                 "ignores. To apply them, run the batch with its input."
+            )
+        if self.withdrawn:
+            yield (
+                f"{self.withdrawn:,} unfinished rows have left the input. They do not continue "
+                "unless they return."
             )
         if self.gone_decided:
             yield (
@@ -146,6 +169,9 @@ class BatchPlan:
                 "have changed after an effect or a cancellation, are invalid, or are missing from "
                 "the input. Look at them first."
             )
+        yield from self._warnings_about_retries()
+
+    def _warnings_about_retries(self) -> Iterator[str]:
         if self.with_effects:
             yield (
                 f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
@@ -199,6 +225,16 @@ def dropped_warning(columns: Collection[str]) -> str:
     )
 
 
+def unchecked_warning(rows: int, open_rows: int | None = None) -> str:
+    """Return the warning about rows whose checks have changed. `open_rows` may be unknown."""
+    sentences = [f"{rows:,} rows have not run with the current checks."]
+    if open_rows != 0:
+        count = "Some" if open_rows is None else f"{open_rows:,}"
+        sentences.append(f"{count} of them may still act on unchecked outputs.")
+    sentences.append("Check the stored outputs with retry(stale=True) (batch retry --stale).")
+    return " ".join(sentences)
+
+
 def _stop_texts(stops: dict[Risk, str]) -> list[str]:
     return [f"{text}, or pass allow={risk!r} (--allow {risk})." for risk, text in stops.items()]
 
@@ -215,4 +251,9 @@ def checked_risks(allow: str | Collection[str]) -> frozenset[Risk]:
     given = {allow} if isinstance(allow, str) else set(allow)
     if not given <= set(RISKS):
         raise InvalidConfig(f"allow must be one or more of {', '.join(RISKS)}, got {allow!r}.")
+    if {"deleted_rows", "partial_input"} <= given:
+        raise InvalidConfig(
+            "allow must have only one of deleted_rows and partial_input, got both. Missing rows "
+            "leave the batch with the first, and stay with the second."
+        )
     return frozenset(risk for risk in RISKS if risk in given)
