@@ -33,7 +33,7 @@ from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]

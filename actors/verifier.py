@@ -43,7 +43,7 @@ from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry import _semantics as semantics
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Spending, VerifyInput
+from agentraft_ray.verifier._base import Spending, VerifyInput
 
 __all__ = ["VerifierActor", "VerifierSettings"]
 

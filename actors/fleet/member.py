@@ -30,7 +30,7 @@ from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
+from agentraft_ray.verifier._base import GIVEN, Spending, Verifier, VerifyInput, ask
 
 __all__ = ["REFRESH_S", "FleetMember", "load_verifier", "shared_applications"]
 

@@ -83,7 +83,7 @@ from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Spending, VerifyInput, attributed, fault
+from agentraft_ray.verifier._base import Spending, VerifyInput, attributed, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
 

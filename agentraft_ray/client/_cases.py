@@ -36,7 +36,7 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
     placeholder_step,

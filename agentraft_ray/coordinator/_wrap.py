@@ -57,7 +57,7 @@ from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_pipeline
 from agentraft_ray.pipeline._step import ray_options_of
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 

@@ -15,7 +15,7 @@ from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 if TYPE_CHECKING:
     from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
     from agentraft_ray.verifier._fleet import FleetVerifier
-    from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
+    from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import (
         LabelledCase,
         Proportion,

@@ -41,18 +41,7 @@ from agentraft_ray.taxonomy import (
 )
 from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._prompt import compact
-from agentraft_ray.verifier.base import (
-    Spending,
-    Verifier,
-    VerifyInput,
-    empty_rejection,
-    is_empty,
-    listed,
-    nonblocking,
-    settable,
-    time_limit_s,
-    undecided,
-)
+from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput, empty_rejection, is_empty, listed, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.grounding._verifier import given_to
 
 __all__ = ["BedrockGuardrailsVerifier"]

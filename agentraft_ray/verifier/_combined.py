@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from agentraft_ray._util.members import id_of
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.verifier.base import Verifier, settable
+from agentraft_ray.verifier._base import Verifier, settable
 
 if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings

@@ -25,7 +25,7 @@ from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of, sources_in
 from agentraft_ray.verifier._trace_text import TraceText, trace_text
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 
 __all__ = [
     "CLASSES",

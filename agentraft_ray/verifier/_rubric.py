@@ -9,7 +9,7 @@ from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER, names_in, value_of
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 
 __all__ = ["NO_RUBRIC", "Rubric"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 
 __all__ = ["DEFAULT_THRESHOLD", "ThresholdVerifier"]
 

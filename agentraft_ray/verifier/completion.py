@@ -12,7 +12,7 @@ from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Verifier, VerifyInput, empty_rejection, settable
+from agentraft_ray.verifier._base import Verifier, VerifyInput, empty_rejection, settable
 from agentraft_ray.verifier.grounding._mentions import language_of
 
 __all__ = ["CompletionVerifier"]

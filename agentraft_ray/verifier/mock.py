@@ -8,7 +8,7 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, nonblocking, settable
+from agentraft_ray.verifier._base import Verifier, VerifyInput, answer_of, nonblocking, settable
 from agentraft_ray.verifier.callable import verdict_of
 
 __all__ = ["MockVerifier"]

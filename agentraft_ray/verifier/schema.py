@@ -23,7 +23,7 @@ from agentraft_ray._values.validation import TypeValidator, is_multiple
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonblocking, settable
+from agentraft_ray.verifier._base import Verifier, VerifyInput, is_empty, nonblocking, settable
 
 __all__ = ["SchemaVerifier"]
 

@@ -16,7 +16,7 @@ from agentraft_ray.verifier import (
     SchemaVerifier,
     TieredVerifier,
 )
-from agentraft_ray.verifier.base import is_empty
+from agentraft_ray.verifier._base import is_empty
 from agentraft_ray.verifier.composite import StepVerifier
 from tests.conformance.verifiers import VerifierConformance
 

@@ -45,7 +45,7 @@ from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, add_batch,
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
 from agentraft_ray.evaluation._measurement.report import VerifierReport
 from agentraft_ray.pipeline._operations import VerifierLike
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 

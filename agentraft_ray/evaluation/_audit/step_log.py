@@ -32,7 +32,7 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import with_attributes
 
 __all__ = ["StepLog", "StoredReply", "check_children", "check_declared", "read_step"]

@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint._tables import VERSION, TableChange
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.pipeline import Task
 from agentraft_ray.verifier._combined import leaves_of
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
 __all__ = [

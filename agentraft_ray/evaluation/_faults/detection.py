@@ -20,7 +20,7 @@ from agentraft_ray.evaluation._faults.sandbox import SandboxRun
 from agentraft_ray.evaluation._faults.scoring import MAX_REASON_CHARS, Stability
 from agentraft_ray.evaluation._faults.trials import Catch, TrialRun
 from agentraft_ray.taxonomy import FREE, Cost, CostView, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 
 __all__ = ["Detector", "guard_objections", "outcome_of", "verdict_on"]
 

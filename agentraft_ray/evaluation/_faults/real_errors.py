@@ -24,7 +24,7 @@ from agentraft_ray.evaluation._faults.scoring import is_outvoted, objections
 from agentraft_ray.evaluation._faults.trials import Catch, RealError, TrialRun
 from agentraft_ray.pipeline import StepContext, Task
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
 __all__ = ["ErrorReplay", "WrongOutput"]

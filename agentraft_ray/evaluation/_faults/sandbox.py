@@ -29,7 +29,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Pipeline, Task
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput
+from agentraft_ray.verifier._base import Verifier, VerifyInput
 
 __all__ = ["Answer", "NoVerifier", "Sandbox", "SandboxRun", "check_placement"]
 

@@ -11,7 +11,7 @@ from typing import Any
 from agentraft_ray._values.classes import class_of
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.evaluation._measurement.report import Label, Scored
-from agentraft_ray.verifier.base import is_empty
+from agentraft_ray.verifier._base import is_empty
 
 __all__ = ["label_folds", "table_scores"]
 

@@ -16,7 +16,7 @@ from agentraft_ray.evaluation._measurement.groups import groups_of
 from agentraft_ray.evaluation._measurement.report import Label, Scored, VerifierReport, report_of
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult, score_of
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._measurement import verify_cases
 from agentraft_ray.verifier.composite import as_verifier

@@ -18,7 +18,7 @@ from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 
 __all__ = [
     "AUDIT",

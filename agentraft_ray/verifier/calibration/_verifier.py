@@ -14,14 +14,7 @@ from agentraft_ray.taxonomy import (
     score_of,
 )
 from agentraft_ray.verifier._combined import CombinedVerifier
-from agentraft_ray.verifier.base import (
-    Verifier,
-    VerifyInput,
-    ask,
-    ask_now,
-    nonblocking,
-    settable,
-)
+from agentraft_ray.verifier._base import Verifier, VerifyInput, ask, ask_now, nonblocking, settable
 
 __all__ = ["ScoreLimit"]
 

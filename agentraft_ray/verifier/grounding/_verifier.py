@@ -31,16 +31,7 @@ from agentraft_ray.verifier._trace_sources import (
     sources_in,
     without_hints,
 )
-from agentraft_ray.verifier.base import (
-    Verifier,
-    VerifyInput,
-    answer_of,
-    empty_rejection,
-    is_long,
-    nonblocking,
-    read_in_time,
-    settable,
-)
+from agentraft_ray.verifier._base import Verifier, VerifyInput, answer_of, empty_rejection, is_long, nonblocking, read_in_time, settable
 from agentraft_ray.verifier.grounding._arithmetic import Arithmetic, Claim
 from agentraft_ray.verifier.grounding._codes import CODE_KEYS, is_partial_code
 from agentraft_ray.verifier.grounding._index import is_number, number_in_data

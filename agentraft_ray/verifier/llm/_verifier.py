@@ -83,16 +83,7 @@ from agentraft_ray.verifier._prompt import (
 )
 from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
-from agentraft_ray.verifier.base import (
-    Spending,
-    Verifier,
-    VerifyInput,
-    empty_rejection,
-    nonblocking,
-    settable,
-    time_limit_s,
-    undecided,
-)
+from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput, empty_rejection, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_reply
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]

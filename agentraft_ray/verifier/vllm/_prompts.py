@@ -30,7 +30,7 @@ from agentraft_ray.verifier._prompt import (
     letter_prompt,
 )
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.
