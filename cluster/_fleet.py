@@ -23,8 +23,8 @@ from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout,
 from agentraft_ray.cluster._model_starts import ModelStart, check_fit
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._operations import VerifierLike
-from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier._base import Verifier
+from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Fleet", "FleetStatus", "require_models", "use_fleet", "version_of"]

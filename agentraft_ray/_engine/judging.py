@@ -34,8 +34,16 @@ from agentraft_ray.taxonomy import (
     Cost,
     VerificationResult,
 )
+from agentraft_ray.verifier._base import (
+    RequestPermit,
+    Spending,
+    Verifier,
+    VerifyInput,
+    attributed,
+    billed,
+    fault,
+)
 from agentraft_ray.verifier._combined import checks_of, members_with
-from agentraft_ray.verifier._base import RequestPermit, Spending, Verifier, VerifyInput, attributed, billed, fault
 from agentraft_ray.verifier.composite import ask_all
 
 __all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]

@@ -24,7 +24,8 @@ __all__ = ["engine_settings", "generator_settings"]
 
 _DEFAULT_MAX_LORA_RANK = 64
 # Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
-_SMALL_ENCODER_BYTES, _SMALL_ENCODER_GPUS = 1024**3, 0.25
+_SMALL_ENCODER_BYTES = 1024**3
+_SMALL_ENCODER_GPUS = 0.25
 
 
 def generator_settings(address: str, options: EngineOptions) -> EngineSettings:

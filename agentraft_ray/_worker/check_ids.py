@@ -24,8 +24,8 @@ from agentraft_ray._util.source_digests import (
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Step
-from agentraft_ray.verifier._combined import CombinedVerifier, leaves_of, member_id
 from agentraft_ray.verifier._base import Verifier
+from agentraft_ray.verifier._combined import CombinedVerifier, leaves_of, member_id
 from agentraft_ray.verifier.composite import as_verifier, members_of
 from agentraft_ray.verifier.schema import SchemaVerifier
 

@@ -60,9 +60,9 @@ from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Tas
 from agentraft_ray.pipeline._pipeline import child_pipeline, reads_goal
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry._metrics import counter_of
+from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._checks import checks_in
 from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
-from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier, as_verifier, without
 

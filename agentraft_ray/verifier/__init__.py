@@ -13,9 +13,9 @@ from agentraft_ray.limits import Price
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
+    from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
     from agentraft_ray.verifier._fleet import FleetVerifier
-    from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import (
         LabelledCase,
         Proportion,
@@ -36,7 +36,7 @@ else:
     __getattr__, __dir__ = exports(
         __name__,
         {
-            "base": "Spending Verifier VerifyInput",
+            "_base": "Spending Verifier VerifyInput",
             "_bedrock_guardrails": "BedrockGuardrailsVerifier",
             "calibration": "LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",

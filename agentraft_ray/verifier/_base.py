@@ -49,7 +49,6 @@ __all__ = [
     "GIVEN",
     "PendingVerdict",
     "Spending",
-    "VerificationResult",
     "Verifier",
     "VerifyInput",
     "answer_of",

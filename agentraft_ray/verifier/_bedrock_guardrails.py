@@ -39,9 +39,20 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._base import (
+    Spending,
+    Verifier,
+    VerifyInput,
+    empty_rejection,
+    is_empty,
+    listed,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
 from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._prompt import compact
-from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput, empty_rejection, is_empty, listed, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.grounding._verifier import given_to
 
 __all__ = ["BedrockGuardrailsVerifier"]

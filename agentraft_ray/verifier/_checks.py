@@ -13,8 +13,8 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.pipeline._step import function_name
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier._base import Verifier, VerifyInput, listed
+from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.callable import CallableVerifier
 
 __all__ = ["FunctionCheck", "checks_in"]

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._values.content import leaves, render, structured, windows
 from agentraft_ray._values.file import FILE_TYPES
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._selection import SearchIndex
 from agentraft_ray.verifier._terms import CAMEL_CASE, WORD, stem, terms, words
-from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.grounding._verifier import given_to
 
 __all__ = ["Evidence", "Sentence", "sentences"]

@@ -20,12 +20,12 @@ from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._files import binary_files
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of, sources_in
 from agentraft_ray.verifier._trace_text import TraceText, trace_text
-from agentraft_ray.verifier._base import VerifyInput
 
 __all__ = [
     "CLASSES",

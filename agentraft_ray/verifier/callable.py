@@ -12,7 +12,14 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray.errors import InvalidConfig, OutputRejected
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
-from agentraft_ray.verifier._base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
+from agentraft_ray.verifier._base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    listed,
+    nonblocking,
+    settable,
+)
 
 __all__ = [
     "CallableVerifier",

@@ -22,9 +22,21 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._base import (
+    PendingVerdict,
+    Verifier,
+    VerifyInput,
+    ask,
+    ask_now,
+    attributed,
+    fault,
+    nonblocking,
+    rest_of,
+    settable,
+    stop,
+)
 from agentraft_ray.verifier._checks import FunctionCheck
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
-from agentraft_ray.verifier._base import PendingVerdict, Verifier, VerifyInput, ask, ask_now, attributed, fault, nonblocking, rest_of, settable, stop
 from agentraft_ray.verifier.schema import SchemaVerifier
 
 __all__ = [

@@ -18,7 +18,13 @@ from agentraft_ray._values.quoting import escaped, evidence_line, quoted
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier._base import Verifier, VerifyInput, empty_rejection, nonblocking, settable
+from agentraft_ray.verifier._base import (
+    Verifier,
+    VerifyInput,
+    empty_rejection,
+    nonblocking,
+    settable,
+)
 
 __all__ = ["RulesVerifier"]
 

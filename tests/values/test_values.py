@@ -942,7 +942,7 @@ def test_ast_parse_is_retried_after_system_error(
         return parse(source)
 
     monkeypatch.setattr(ast, "parse", parse_at_last)
-    found = annotations._imported_for_checkers.__wrapped__("agentraft_ray.verifier.base")
+    found = annotations._imported_for_checkers.__wrapped__("agentraft_ray.verifier._base")
     assert set(found) == {"EngineSettings"}
 
 

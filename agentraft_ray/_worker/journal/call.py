@@ -54,9 +54,9 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._combined import verdict_timeout_s
 from agentraft_ray.verifier._model_waits import ask_when_ready
-from agentraft_ray.verifier._base import Verifier, VerifyInput
 
 __all__ = ["CallOutcome", "CallSpec", "StepCall", "history_of"]
 

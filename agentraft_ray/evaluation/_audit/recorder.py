@@ -39,8 +39,8 @@ from agentraft_ray.evaluation._faults.sandbox import (
 )
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
 from agentraft_ray.taxonomy import FREE, VerificationResult
-from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier._base import Verifier, VerifyInput, nonblocking
+from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 
 __all__ = ["VoteRecorder"]

@@ -23,8 +23,8 @@ from agentraft_ray.errors import ErrorType, FileUnavailable, InvalidConfig, RunE
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
-from agentraft_ray.verifier._prompt import JudgeSources, compact
 from agentraft_ray.verifier._base import VerifyInput
+from agentraft_ray.verifier._prompt import JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
 __all__ = ["AuditItem", "AuditReader"]

@@ -19,8 +19,8 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._tables import VERSION, TableChange
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.pipeline import Task
-from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier._base import Verifier
+from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
 __all__ = [

@@ -10,8 +10,8 @@ from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.pipeline._step import accepts_arguments
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier._base import Verifier
+from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 

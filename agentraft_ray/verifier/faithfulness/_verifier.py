@@ -14,11 +14,18 @@ from agentraft_ray.taxonomy import (
     VerdictKind,
     VerificationResult,
 )
+from agentraft_ray.verifier._base import (
+    VerifyInput,
+    is_empty,
+    nonblocking,
+    read_in_time,
+    rest_of,
+    settable,
+)
 from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._trace_sources import SUSPECT_SENTENCE
-from agentraft_ray.verifier._base import VerifyInput, is_empty, nonblocking, read_in_time, rest_of, settable
 from agentraft_ray.verifier.faithfulness._lexical import (
     BIAS,
     WEIGHTS,

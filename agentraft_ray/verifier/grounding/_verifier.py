@@ -22,6 +22,16 @@ from agentraft_ray._values.quoting import escaped, evidence_line, listing, quote
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
+from agentraft_ray.verifier._base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    empty_rejection,
+    is_long,
+    nonblocking,
+    read_in_time,
+    settable,
+)
 from agentraft_ray.verifier._files import abstention, binary_files
 from agentraft_ray.verifier._trace_sources import (
     DOUBTFUL,
@@ -31,7 +41,6 @@ from agentraft_ray.verifier._trace_sources import (
     sources_in,
     without_hints,
 )
-from agentraft_ray.verifier._base import Verifier, VerifyInput, answer_of, empty_rejection, is_long, nonblocking, read_in_time, settable
 from agentraft_ray.verifier.grounding._arithmetic import Arithmetic, Claim
 from agentraft_ray.verifier.grounding._codes import CODE_KEYS, is_partial_code
 from agentraft_ray.verifier.grounding._index import is_number, number_in_data

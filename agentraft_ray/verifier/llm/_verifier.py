@@ -72,6 +72,16 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._base import (
+    Spending,
+    Verifier,
+    VerifyInput,
+    empty_rejection,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
     MAX_CONTEXT_CHARS,
@@ -83,7 +93,6 @@ from agentraft_ray.verifier._prompt import (
 )
 from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
-from agentraft_ray.verifier._base import Spending, Verifier, VerifyInput, empty_rejection, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_reply
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]

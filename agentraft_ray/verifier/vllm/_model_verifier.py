@@ -33,11 +33,18 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._base import (
+    VerifyInput,
+    empty_rejection,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import PASS, JudgeSources
 from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import ThresholdVerifier
-from agentraft_ray.verifier._base import VerifyInput, empty_rejection, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.vllm._judge import JudgeModel
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, named_values
 

@@ -19,6 +19,7 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import leaves, windows
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._placeholders import value_of
+from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
     CLASSES,
@@ -30,7 +31,6 @@ from agentraft_ray.verifier._prompt import (
     letter_prompt,
 )
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
-from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.
@@ -97,7 +97,8 @@ def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
 
     They are plain data, as in the logs that training reads.
     """
-    outputs, values = dict(request.history), {}
+    outputs = dict(request.history)
+    values = {}
     for name in names:
         with suppress(NonRetryableError):
             value = (
