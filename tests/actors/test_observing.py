@@ -11,8 +11,8 @@ import pytest
 from agentraft_ray.actors.control import ControlledActor, Observer, Statistics, TelemetrySettings
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.telemetry import JsonFormatter
-from agentraft_ray.telemetry._metrics import collecting
-from agentraft_ray.telemetry.metrics import Meter, stop_collecting
+from agentraft_ray.telemetry._metrics import collecting, stop_collecting
+from agentraft_ray.telemetry.metrics import Meter
 
 CALLED: list[str] = []
 

@@ -22,8 +22,9 @@ from agentraft_ray.telemetry._metrics import (
     STEPS_COMMITTED,
     collecting,
     exported_names,
+    stop_collecting,
 )
-from agentraft_ray.telemetry.metrics import Meter, collect, stop_collecting
+from agentraft_ray.telemetry.metrics import Meter, collect
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 

@@ -35,7 +35,8 @@ from agentraft_ray import (
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation import NOT_APPLICABLE, EvaluationReport, Fault, Trial, evaluate
 from agentraft_ray.evaluation._faults.trials import Evaluation
-from agentraft_ray.telemetry.metrics import collect, stop_collecting
+from agentraft_ray.telemetry._metrics import stop_collecting
+from agentraft_ray.telemetry.metrics import collect
 from agentraft_ray.verifier import CallableVerifier, MockVerifier
 
 
