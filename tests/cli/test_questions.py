@@ -23,7 +23,7 @@ def divide(ctx):
     calls = ctx.call(count, "fresh-calls")
     return ctx.once("mail", count, "fresh-effects") / (calls - 1)
 
-def flaky():
+def flaky() -> None:
     if count("stages-tries") == 1:
         raise ConnectionRefusedError
     raise TimeoutError

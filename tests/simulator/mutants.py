@@ -402,7 +402,7 @@ def finds_any_wait(find_wait: Any) -> Any:
 
 def always_overrules(objection: Any) -> Any:
     return lambda state, wait, command: objection(
-        state, wait, msgspec.structs.replace(command, overrule=True)
+        state, wait, msgspec.structs.replace(command, note="implied")
     )
 
 
