@@ -11,6 +11,8 @@ from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray.errors import InvalidConfig, OutputRejected
+from agentraft_ray.pipeline import Criticality
+from agentraft_ray.pipeline._step import function_name
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 from agentraft_ray.verifier._base import (
     Verifier,
@@ -20,6 +22,7 @@ from agentraft_ray.verifier._base import (
     nonblocking,
     settable,
 )
+from agentraft_ray.verifier._named_call import NamedCall
 
 __all__ = [
     "CallableVerifier",
@@ -38,7 +41,8 @@ class CallableVerifier(Verifier):
     the retry's hint, so state the requirement there.
 
     Args:
-        fn: A sync or async function that takes a `VerifyInput`.
+        fn: A sync or async function that takes a `VerifyInput`. If it has a parameter `output`, it
+            receives its arguments by name instead, like a function in ``Step(verifier=)``.
         name: The verifier's name. Defaults to the function's name.
         error_type: The error type of the rejection if `fn` returns False.
         blocking: Whether to run a sync `fn` in a thread. Set this if it blocks.
@@ -51,7 +55,7 @@ class CallableVerifier(Verifier):
 
     def __init__(
         self,
-        fn: Callable[[VerifyInput], Any],
+        fn: Callable[..., Any],
         name: str | None = None,
         *,
         error_type: ErrorType = ErrorType.INCOMPLETE,
@@ -63,8 +67,9 @@ class CallableVerifier(Verifier):
                 f"fn must be callable and error_type must not be NONE, got fn={fn!r}, "
                 f"error_type={error_type}."
             )
-        self._fn: Callable[..., Any] = fn
-        self._name = name or str(getattr(fn, "__name__", type(fn).__name__))
+        self._fn = fn
+        self._name = name or function_name(fn.func if isinstance(fn, functools.partial) else fn)
+        self._named = NamedCall(fn, self._name) if self._binds_by_name(fn) else None
         self._error_type = error_type
         self._blocking = blocking
         self._version = version
@@ -85,7 +90,21 @@ class CallableVerifier(Verifier):
     def _functions(self) -> Sequence[object]:
         return () if self._version else (self._fn,)
 
+    def _binds_by_name(self, fn: Callable[..., Any]) -> bool:
+        """Return True for a check. With a request as its `output`, it might pass everything."""
+        try:
+            return "output" in inspect.signature(fn).parameters
+        except (NameError, TypeError, ValueError):  # A built-in may have no signature.
+            return False
+
+    def _may_read_goal(self, criticality: Criticality) -> bool:
+        if self._named is None:
+            return super()._may_read_goal(criticality)
+        return self._named.may_read_goal
+
     async def _answer(self, request: VerifyInput) -> Any:
+        if self._named is not None:
+            return await self._named.answer(request)
         return await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
 
     @nonblocking

@@ -1,0 +1,71 @@
+"""The call of a check with the values that its parameters name."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import Any
+
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.parameters import Parameters
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import VerificationResult
+from agentraft_ray.verifier._base import VerifyInput, listed
+
+__all__ = ["NamedCall"]
+
+_BUILT_IN = ("output", "task", "request")
+# A check that hangs must end before the whole verdict times out, which counts as an outage.
+_TIME_SHARE = 0.9
+
+
+class NamedCall:
+    """A function whose parameters name the output, the task's inputs or earlier steps."""
+
+    def __init__(self, fn: Callable[..., Any], name: str) -> None:
+        self._fn = fn
+        self._name = name
+        self.parameters = Parameters.of(fn, f"check {name!r}")
+        if not self.parameters.names:
+            raise InvalidConfig(
+                f"check {name!r} must have a parameter, such as `output`. If it creates a "
+                "verifier, pass its result."
+            )
+
+    def check_names(self, steps: Collection[str], inputs: Collection[str]) -> None:
+        """Raise InvalidConfig if a parameter is unknown or ambiguous."""
+        self.parameters.check(
+            {"a built-in value": _BUILT_IN, "an input": inputs, "an earlier step": steps}
+        )
+
+    @property
+    def may_read_goal(self) -> bool:
+        """True if a parameter gives access to the task's goal."""
+        return not {"goal", "task", "request"}.isdisjoint(self.parameters.names)
+
+    async def answer(self, request: VerifyInput) -> Any:
+        """Return the function's result, or a fault if it takes too long."""
+        timeout_s = None if request.deadline_s is None else _TIME_SHARE * request.deadline_s
+        try:
+            async with asyncio.timeout(timeout_s) as timer:
+                return await self._call(request)
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            return VerificationResult.fault(
+                f"{self._name} did not return within verifier_timeout_s"
+            )
+
+    async def _call(self, request: VerifyInput) -> Any:
+        if is_async(self._fn):  # Reading an earlier output may block.
+            return await self._fn(**await in_thread(self._arguments, request))
+        return await in_thread(lambda: self._fn(**self._arguments(request)))
+
+    def _arguments(self, request: VerifyInput) -> dict[str, Any]:
+        history = vars(request)["history"]
+        inputs = request.task.inputs
+        # The runtime's history loads only the outputs that are needed.
+        steps = history.named(self.parameters.names) if hasattr(history, "named") else dict(history)
+        self.check_names(steps, inputs)
+        own = {"output": request.output, "task": request.task, "request": listed(request)}
+        return self.parameters.select({**inputs, **steps, **own})
