@@ -6,10 +6,9 @@ import contextlib
 import dis
 import re
 from datetime import date, time, timedelta
-from decimal import Decimal
 from enum import Enum
-from fractions import Fraction
 from functools import lru_cache
+from numbers import Number
 from pathlib import PurePath
 from types import CodeType
 from uuid import UUID
@@ -19,7 +18,7 @@ from agentraft_ray._util.source_digests import code_objects
 __all__ = ["SCALARS", "assigned_names", "bound_values", "plain_constant"]
 
 SCALARS = (str, bytes, int, float)
-_WITH_STABLE_TEXT = (Enum, PurePath, Decimal, Fraction, date, time, timedelta, UUID, range)
+_WITH_STABLE_TEXT = (Enum, PurePath, date, time, timedelta, UUID, range)
 
 
 def plain_constant(value: object) -> object:
@@ -28,7 +27,9 @@ def plain_constant(value: object) -> object:
         return str(value)
     if isinstance(value, re.Pattern):
         return value.pattern, value.flags
-    return value if isinstance(value, SCALARS) else None
+    if isinstance(value, SCALARS):
+        return value
+    return str(value) if isinstance(value, Number) else None  # such as a Decimal or numpy.int64
 
 
 def bound_values(function: object) -> dict[str, object]:

@@ -25,6 +25,7 @@ __all__ = [
     "classes_within",
     "field_types",
     "has_pydantic_rules",
+    "is_field_info",
     "is_routine",
     "is_typed_dict",
     "namespace_of",
@@ -230,7 +231,7 @@ def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
 
 def _flattened(metadata: abc.Iterable[Any]) -> Iterator[Any]:
     for item in metadata:
-        if _is_field_info(item):
+        if is_field_info(item):
             yield from _flattened(item.metadata)
         elif getattr(item, "__is_annotated_types_grouped_metadata__", False):
             yield from _flattened(item)
@@ -238,7 +239,8 @@ def _flattened(metadata: abc.Iterable[Any]) -> Iterator[Any]:
             yield item
 
 
-def _is_field_info(item: Any) -> bool:
+def is_field_info(item: Any) -> bool:
+    """Return whether an item is the result of `pydantic.Field`."""
     return isinstance(item, getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ()))
 
 
@@ -260,7 +262,7 @@ def has_pydantic_rules(kind: Any, hints: Mapping[str, Any]) -> bool:
         hasattr(kind, "__pydantic_config__")
         or "PydanticDescriptorProxy" in members
         or (decorators and (decorators.field_validators or decorators.model_validators))
-        or any(_is_field_info(field.default) for field in fields.values())
+        or any(is_field_info(field.default) for field in fields.values())
         or any(
             "info" in inspect.signature(one).parameters
             for one in filter(inspect.isfunction, functions)

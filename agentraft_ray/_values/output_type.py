@@ -27,6 +27,7 @@ from agentraft_ray._values.annotations import (
     classes_within,
     field_types,
     has_pydantic_rules,
+    is_field_info,
     is_routine,
     is_typed_dict,
     namespace_of,
@@ -253,13 +254,23 @@ class OutputType:
 
     @property
     def constraints(self) -> list[tuple[str, object]]:
-        """The metadata of the fields of the pydantic models within the type, by field name."""
-        return [
-            (name, constraint)
-            for kind in self._types
-            for name, field in getattr(kind, "__pydantic_fields__", {}).items()
-            for constraint in field.metadata
-        ]
+        """The metadata within the type at any depth, each with its field's name and position."""
+        waiting: list[tuple[str, Any]] = [("", self.annotation)]
+        for kind, hints in self._types.items():
+            waiting += hints.items()
+            # A `Field` may also be a default.
+            for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+                waiting.append((name, typing.Annotated[Any, field]))
+            for name, field in getattr(kind, "__dataclass_fields__", {}).items():
+                if is_field_info(field.default):
+                    waiting.append((name, typing.Annotated[Any, field.default]))
+        found: list[tuple[str, object]] = []
+        while waiting:
+            path, part = waiting.pop()
+            hint, metadata = unwrapped(part)
+            found += [(path, item) for item in metadata if not isinstance(item, str | None)]
+            waiting += [(f"{path}.{at}", it) for at, it in enumerate(typing.get_args(hint))]
+        return found
 
     @property
     def keys_digest(self) -> str:

@@ -10,6 +10,7 @@ import dataclasses
 import inspect
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from enum import Enum
 from functools import cached_property, partial
 from types import FunctionType, MemberDescriptorType
 
@@ -157,6 +158,8 @@ class _Description:
             return [*map(self._value, value)]
         if isinstance(value, frozenset):
             return sorted(map(self._value, value), key=ascii)
+        if isinstance(value, Enum):
+            return str(value), self._value(value.value)
         if (constant := plain_constant(value)) is not None:
             return constant
         if isinstance(value, type):

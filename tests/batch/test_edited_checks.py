@@ -13,6 +13,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import FingerprintMismatch, PlanRejected
+from agentraft_ray.verifier import CallableVerifier
 from tests.batch.test_new_checks import Office
 
 pytestmark = pytest.mark.slow
@@ -197,3 +198,44 @@ async def test_validator_of_the_output_type_is_a_check(office: Office, kind: str
     assert not office.calls
     await office.decide("accept", 20 if kind == "annotated" else {"total": 20})
     assert [row.status for row in await office.batch.rows()] == ["succeeded"] * 2
+
+
+@pytest.mark.parametrize("is_field", [False, True])
+async def test_bound_in_an_annotation_is_a_check(office: Office, is_field: bool) -> None:
+    def steps(limit: int) -> list[Step]:
+        async def read(ctx: StepContext) -> Any:
+            total = await office.read(ctx)
+            return {"total": total} if is_field else total
+
+        bounded = Annotated[int, pydantic.Field(le=limit)]
+        record = dataclasses.make_dataclass("Total", [("total", bounded)])
+        read.__annotations__["return"] = record if is_field else bounded
+        return [Step("read", read)]
+
+    await office.run(steps(1000))
+    plan = await office.check(steps(100))
+    assert (plan.checked, plan.again) == ((1, 1) if is_field else (2, 0))
+    assert [getattr(it, "total", it) for it in await office.results()] == [10, 20]
+
+
+def is_expected(output: int, total: int) -> bool:
+    return output == total
+
+
+@pytest.mark.parametrize(
+    "check", [lambda output: output != 200, STRICT, is_expected], ids=["lambda", "partial", "input"]
+)
+async def test_check_with_a_version_still_receives_the_output(office: Office, check: Any) -> None:
+    await office.run(office.steps(LAX))
+    await office.check(office.steps(CallableVerifier(check, version="1")))
+    assert await office.results() == ["booked 10", "booked 20"]
+
+
+async def test_open_row_continues_after_its_check_gets_a_version(office: Office) -> None:
+    def steps(check: Any) -> list[Step]:
+        return office.steps(check, needs_approval=lambda output: output > 100)
+
+    await office.run(steps(LAX))
+    await office.open(steps(CallableVerifier(LAX, version="1")))
+    await office.decide("accept")
+    assert await office.results() == ["booked 10", "booked 200"]

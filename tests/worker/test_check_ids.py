@@ -20,9 +20,10 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
 
 HEADER = """
-import dataclasses, functools, re, typing
+import dataclasses, enum, functools, re, typing
 from functools import partial
-import pydantic
+import msgspec, numpy, pydantic
+from pydantic import conint
 from agentraft_ray import Step, VerificationResult
 from agentraft_ray.verifier import *
 
@@ -94,6 +95,17 @@ CHECKS = {
         "    @classmethod\n    def small(cls, n):\n        assert n <= LIMIT\n        return n"
     ),
     "constraint": "class Output(pydantic.BaseModel):\n    n: int = pydantic.Field(le=LIMIT)",
+    "constraint of the output": "Output = typing.Annotated[int, pydantic.Field(le=LIMIT)]",
+    "constraint of an item": "class Output(pydantic.BaseModel):\n    n: list[conint(le=LIMIT)]",
+    "constraint of a key": "class Output(typing.TypedDict):\n    n: conint(le=LIMIT) | None",
+    "constraint of msgspec": "Output = list[typing.Annotated[int, msgspec.Meta(le=LIMIT)]]",
+    "constraint as a default": (
+        "@dataclasses.dataclass\nclass Output:\n    n: int = pydantic.Field(le=LIMIT)"
+    ),
+    "constraint of a schema": "check = SchemaVerifier(conint(le=LIMIT))",
+    "number of numpy": "check = partial(at_most, limit=numpy.int64(LIMIT))",
+    "fraction of numpy": "check = partial(at_most, limit=numpy.float32(LIMIT))",
+    "value of an enum": "check = partial(at_most, limit=enum.Enum('Limit', {'MAX': LIMIT}).MAX)",
     "annotated": "Output = typing.Annotated[int, pydantic.AfterValidator(lambda n: min(n, LIMIT))]",
     "validator of a schema": (
         "@dataclasses.dataclass\nclass Offer:\n    n: int\n    def __post_init__(self):\n"
@@ -140,7 +152,8 @@ def test_edit_changes_the_id_but_not_the_fingerprint(load: Load, source: str) ->
 
 @pytest.mark.slow
 def test_ids_are_equal_in_a_process_without_the_source(load: Load, tmp_path: Path) -> None:
-    steps = [load(it.replace("LIMIT", "20")) for it in CHECKS.values() if "cache" not in it]
+    picklable = [it for it in CHECKS.values() if "cache" not in it and "msgspec" not in it]
+    steps = [load(it.replace("LIMIT", "20")) for it in picklable]
     expected = [plan_of(step).checks(0) for step in steps]
     data = pickled(steps)
     for file in tmp_path.glob("*.py"):
