@@ -180,7 +180,7 @@ async def test_retry_receives_each_distinct_hint() -> None:
         hints.append(ctx.hint)
         return "text"
 
-    checks = [rejects("Greet."), rejects("Sign."), rejects("Greet.")]
+    checks = [rejects("Greet."), rejects("Sign."), CallableVerifier(rejects("Greet."), "other")]
     await coordinator_of(Step("s", write, verifier=checks)).run(TASK)
     assert hints[1] == "Greet. Sign."
 
