@@ -165,7 +165,7 @@ class RuleCheck:
         if verdict.outcome == "abstain" and not self._unchecked.is_shadow:
             question = self._approval.question_id(verdict.rule, position)
             if question in self._gate.approved:
-                return GuardVerdict(verdict.rule, "approved", digest, question=question)
+                return GuardVerdict(verdict.rule, "approved", digest)
         hint = verdict.hint and plain_text(verdict.hint, MAX_HINT_CHARS)
         return GuardVerdict(verdict.rule, verdict.outcome, digest, hint)
 
