@@ -61,6 +61,7 @@ from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch import AsyncBatch, BatchReport, BatchStatus, RowFilter, list_batches
 from agentraft_ray.batch._display import leftovers, progress_text
+from agentraft_ray.batch._outcomes import GONE
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
@@ -829,11 +830,11 @@ def _print_status(
         printer.note(f"--json lists all {len(causes):,} causes.")
     for line in str(report).splitlines():
         printer.line(line)
-    for line in _advice(status) if with_advice else ():
+    for line in _advice(status, causes) if with_advice else ():
         printer.note(line)
 
 
-def _advice(status: BatchStatus) -> Iterator[str]:
+def _advice(status: BatchStatus, causes: Mapping[str, int]) -> Iterator[str]:
     name = status.name
     store = store_suffix()
     if status.state in ("paused", "interrupted"):
@@ -844,3 +845,8 @@ def _advice(status: BatchStatus) -> Iterator[str]:
     if status.waiting > status.decided:
         yield f"To see the waiting rows: agentraft batch rows {name} --status waiting{store}"
         yield f"To decide them: agentraft review --batch {name}{store} (add --web for a browser)"
+    if status.waiting and GONE in causes:
+        yield (
+            f"Rows with the cause {GONE} have left the input and the inbox. To end those that "
+            f"wait: agentraft batch cancel {name} --status waiting --cause {GONE}{store}"
+        )

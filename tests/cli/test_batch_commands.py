@@ -419,3 +419,27 @@ def test_columns_and_overwrite(agentraft: Agentraft, project: Path) -> None:
         assert "--overwrite" in agentraft(*arguments, code=2).err
         agentraft(*arguments, "--overwrite")
         assert (project / "night-out.csv").read_text().startswith("order,city,output,")
+
+
+RESERVATIONS = """
+from agentraft_ray import Pipeline, Step
+
+async def reserve(ctx) -> str:
+    await ctx.once("reserve", str, ctx.task.id)
+    return f"reserved {ctx.task.id}"
+
+step = Step("reserve", reserve, needs_approval=lambda output: output.endswith("2"))
+pipeline = Pipeline([step], name="reservations")
+"""
+
+
+@pytest.mark.slow
+def test_advice_ends_a_held_row_that_has_left(agentraft: Agentraft, project: Path) -> None:
+    (project / "reservations.py").write_text(RESERVATIONS)
+    command = run_command(project, "left", 3, "reservations:pipeline")
+    agentraft(*command, code=3)
+    run_command(project, "left", 2)
+    advice = agentraft(*command, code=3).err
+    [cancel] = re.findall(r"agentraft (batch cancel .*)", advice)
+    agentraft(*cancel.split())
+    agentraft(*command)
