@@ -113,7 +113,10 @@ class Payables:
             memo = await ctx.call(write_memo, invoice, name="memo", kind="model")
         if route.startswith("once"):
             is_keyed = route == "once with key"
-            return await ctx.once(f"pay {invoice}", transfer, invoice, amount, memo, keyed=is_keyed)
+            subject: object = invoice
+            if route == "once by position":
+                subject = ctx.outputs["read"].index((invoice, amount))
+            return await ctx.once(f"pay {subject}", transfer, invoice, amount, memo, keyed=is_keyed)
         entity = () if route == "declared without entity" else "invoice"
         return await Guard().effect(transfer, entity=entity)(invoice, amount, memo)
 
@@ -184,6 +187,12 @@ async def test_bank_is_right_after_each_correction(seed: int) -> None:
 async def test_children_that_are_named_by_position(lists: list[str], rewords: bool) -> None:
     lines = [[(name, 100) for name in names] for names in lists]
     await play(Story("declared", "by position", rewords, is_blamed=False, lists=lines))
+
+
+@pytest.mark.parametrize("rewords", [False, True])
+async def test_effects_that_are_named_by_position(rewords: bool) -> None:
+    lines = [[("A", 100), ("C", 300)], [("A", 100), ("B", 200), ("C", 300)]]
+    await play(Story("once by position", "step", rewords, is_blamed=False, lists=lines))
 
 
 if __name__ == "__main__":

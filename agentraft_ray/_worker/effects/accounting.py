@@ -106,6 +106,15 @@ class NewCall(NamedTuple):
         has_arguments = bool(effect.action.arguments)
         return self.is_once and is_equal and has_arguments and not self.resembles(effect)
 
+    def may_reword(self, effect: StartedEffect) -> bool:
+        """Return True if `may_rename` holds, or would hold apart from some of the values."""
+        if not self.is_once or effect.record.kind != "effect" or self.resembles(effect):
+            return False
+        old = listed(effect).call.arguments
+        new = self.listed().arguments
+        is_reworded = old.keys() == new.keys() and not old.items().isdisjoint(new.items())
+        return is_reworded or self.may_rename(effect)
+
 
 class Accounting:
     """The earlier effects that a step must account for before a new call, or before it returns.
@@ -279,7 +288,7 @@ class Accounting:
             for known in (history.earlier if call.is_once and catalog.decided.decisions else ())
             if not history.has_requested(known.id)
             for effect in await catalog.effects_of(known)
-            if effect.stands and catalog.answers_about(effect.ref) and call.may_rename(effect)
+            if effect.stands and catalog.answers_about(effect.ref) and call.may_reword(effect)
         ]
 
     def _may_repeat(self, call: NewCall, known: KnownEffect, effect: StartedEffect) -> bool:
