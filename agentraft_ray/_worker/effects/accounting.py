@@ -276,7 +276,12 @@ class Accounting:
                 and self._may_repeat(call, known, effect)
             ]
         if history.follows_dropped:
-            found += [it for it in await catalog.dropped() if it.stands and call.resembles(it)]
+            found += [
+                effect
+                for effect in await catalog.dropped()
+                if effect.stands
+                and (call.equals(effect) if effect.is_of_other_step else call.resembles(effect))
+            ]
         return found
 
     async def _renamed(self, call: NewCall) -> list[StartedEffect]:

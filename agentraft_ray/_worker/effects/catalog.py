@@ -90,8 +90,10 @@ class EffectCatalog:
     async def dropped(self) -> list[StartedEffect]:
         """Return the effects that the ancestors of this child run may have given up."""
         if self._dropped is None:
-            parent = self._execution.host.ctx.task.parent
-            read = partial(dropped_effects, parent=parent, lineage=self.lineage)
+            ctx = self._execution.host.ctx
+            read = partial(
+                dropped_effects, run_id=ctx.run_id, parent=ctx.task.parent, lineage=self.lineage
+            )
             self._dropped = await self._execution.use_logs(read)
         return self._answered(self._dropped)
 

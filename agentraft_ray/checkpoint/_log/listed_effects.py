@@ -114,7 +114,22 @@ async def abandoned_effects(
     ]
 
 
-async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[StartedEffect]:
+def _of_other_steps(state: RunState, child: str, effects: list[StartedEffect]) -> set[str]:
+    """Return the effects without an answer that belong to other steps than the child run's."""
+    own = {it.step for it in state.started_children.values() if it.run_id == child}
+    answered = {answer.effect.id for answer in state.decisions.effect_answers}
+    known = state.started_children | state.effects
+    return {
+        effect.ref.id
+        for effect in effects
+        if own and effect.ref.id not in answered and not effect.action.is_kept
+        if known[(*effect.ref.via, effect.ref.key)[0]].step not in (*own, None)
+    }
+
+
+async def dropped_effects(
+    logs: RunLogs, run_id: str, parent: str, lineage: str
+) -> list[StartedEffect]:
     """Return the effects that the ancestors of a child run may have given up.
 
     `lineage` is the first run in the child's lineage, whose effects the child has already.
@@ -134,7 +149,13 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
             effects += [
                 it for it in await reader.started(state, forked - released) if not it.is_held
             ]
-            found += [it for it in effects if it.ref.lineage not in own and it.ref.id not in taken]
+            distant = _of_other_steps(state, run_id, effects)
+            found += [
+                it._replace(is_of_other_step=it.ref.id in distant)
+                for it in effects
+                if it.ref.lineage not in own and it.ref.id not in taken
+            ]
+            run_id = parent
             own.add(state.lineage_root)
             parent = state.task.parent
     return found

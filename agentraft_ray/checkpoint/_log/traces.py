@@ -166,6 +166,7 @@ class StartedEffect(NamedTuple):
     Attributes:
         within: The `EffectRef.id` of the effects directly around it or around its runs.
         is_held: Whether a current step holds it, and each child run on the way to it.
+        is_of_other_step: In `dropped_effects`, whether it is up to another step to ask about it.
     """
 
     action: Action
@@ -173,6 +174,7 @@ class StartedEffect(NamedTuple):
     record: CallRecorded
     within: tuple[str, ...]
     is_held: bool = True
+    is_of_other_step: bool = False
 
     @classmethod
     def of(cls, record: CallRecorded, ref: EffectRef) -> StartedEffect:
