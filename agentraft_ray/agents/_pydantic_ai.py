@@ -44,6 +44,7 @@ from pydantic_core import to_jsonable_python
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
@@ -184,7 +185,7 @@ def pydantic_ai(
                 _user_prompt(await run.prepared(await awaited(prompt(ctx)))),
                 deps=make_deps(ctx),
                 message_history=history,
-                conversation_id=None if history else ctx.attempt_key,
+                conversation_id=None if history else _conversation_id(ctx),
                 output_type=output_type,
                 instructions=instructions,
                 model=_voter(model or agent.model, ctx.voter) if ctx.voter else model,
@@ -362,6 +363,12 @@ def _view(result: Any) -> Any:
         value = result.return_value
         return _as_json_data(value if result.content is None else [value, result.content])
     return plain_or(result, _as_json_data)
+
+
+def _conversation_id(ctx: StepContext) -> str:
+    """Return an id that a replay of the attempt finds again, unlike the framework's random one."""
+    attempt = (ctx.run_id, ctx.step_name, ctx.lineage, ctx.attempt)
+    return digest_of_parts(ascii(attempt).encode()).hex()[:32]
 
 
 def _user_prompt(prompt: Any) -> Any:

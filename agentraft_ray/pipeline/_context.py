@@ -13,7 +13,7 @@ from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, ove
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.declarations import checked_declaration, declaration_on
-from agentraft_ray._util.identity import digest_of_parts, effect_key
+from agentraft_ray._util.identity import effect_key
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
@@ -92,12 +92,6 @@ class BaseContext:
                 "use ctx.once(..., keyed=True)."
             )
         return self.host.journal.idempotency_key()
-
-    @property
-    def attempt_key(self) -> str:
-        """A key that differs for each attempt, for actions that a corrected attempt must repeat."""
-        attempt = (self.run_id, self.step_name, self.lineage, self.attempt)
-        return digest_of_parts(ascii(attempt).encode()).hex()[:32]
 
     def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
         """Charge usage to the run's budget and result.

@@ -41,7 +41,7 @@ from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.deployment import deployment
-from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
+from benchmarks.chaos.work import BEGAN, ENDED, Line, attempt_id, note, read_all
 from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import table
 
@@ -92,11 +92,11 @@ async def _gather(ctx: StepContext) -> str:
 async def _convert(ctx: StepContext) -> str:
     inputs: dict[str, Any] = ctx.task.inputs
     call = (ctx.run_id, CONVERT, ctx.lineage, ctx.attempt)
-    note(inputs["tally"], BEGAN, *call, ctx.attempt_key)
+    note(inputs["tally"], BEGAN, *call, attempt_id(ctx))
     await asyncio.sleep(CONVERT_S)
     is_broken = bool(inputs["broken"]) and os.access(inputs["broken"], os.F_OK)
-    note(inputs["tally"], ENDED, *call, ctx.attempt_key)
-    return f"garbage {ctx.attempt_key}" if is_broken else f"converted: {ctx.outputs['gather']}"
+    note(inputs["tally"], ENDED, *call, attempt_id(ctx))
+    return f"garbage {attempt_id(ctx)}" if is_broken else f"converted: {ctx.outputs['gather']}"
 
 
 async def _publish(ctx: StepContext) -> str:

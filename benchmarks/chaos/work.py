@@ -175,6 +175,12 @@ def _value(run: str, step: str, seen: list[str]) -> str:
     return hashlib.sha256("\n".join([GOAL, run, step, *seen]).encode()).hexdigest()[:32]
 
 
+def attempt_id(ctx: StepContext) -> str:
+    """Return a word that differs for each attempt, and stays the same after a crash."""
+    attempt = (ctx.run_id, ctx.step_name, ctx.lineage, ctx.attempt)
+    return hashlib.sha256(ascii(attempt).encode()).hexdigest()[:32]
+
+
 def _share(*parts: object) -> float:
     """Hash the arguments to a number in [0, 1)."""
     return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:6]) / 2**48
@@ -251,7 +257,7 @@ class _Body:
         return True
 
     def _pause_s(self, ctx: StepContext) -> float:
-        return 0.02 + 0.08 * _share("pause", ctx.attempt_key)
+        return 0.02 + 0.08 * _share("pause", attempt_id(ctx))
 
     def _note(self, ctx: StepContext, kind: str, word: str = "") -> None:
         note(
@@ -261,7 +267,7 @@ class _Body:
             self._step,
             ctx.lineage,
             ctx.attempt,
-            word or ctx.attempt_key,
+            word or attempt_id(ctx),
         )
 
 

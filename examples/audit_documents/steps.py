@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import uuid
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
@@ -146,7 +147,7 @@ def review(ctx: StepContext) -> Review:
 def publish(ctx: StepContext) -> Published:
     """Write the reviewed draft to the folder that the task names."""
     text = report.render(ctx.outputs["draft"], ctx.run_id)
-    path = report.publish(ctx.task.inputs["out"], text, ctx.attempt_key)
+    path = report.publish(ctx.task.inputs["out"], text, uuid.uuid4().hex)
     return Published(path=path, sha256=hashlib.sha256(text.encode()).hexdigest())
 
 

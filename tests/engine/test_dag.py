@@ -11,7 +11,6 @@ import pydantic
 import pytest
 
 from agentraft_ray import (
-    ErrorType,
     Limits,
     MockVerifier,
     Pipeline,
@@ -255,17 +254,6 @@ async def test_samples_that_never_agree_wait_for_review() -> None:
     result = await run([Step("vote", answer, vote=Vote(margin=2, max_samples=6), max_retries=0)])
     assert result.status == "waiting"
     assert "5 candidates" in (result.error or "")
-
-
-async def test_each_attempt_has_its_own_key() -> None:
-    keys = set()
-
-    def write(ctx: StepContext) -> str:
-        keys.add(ctx.attempt_key)
-        return f"try {ctx.attempt}"
-
-    await run([write], verifier=MockVerifier({"write": [ErrorType.GOAL_DRIFT, ErrorType.NONE]}))
-    assert len(keys) == 2
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
@@ -268,6 +268,8 @@ class Receipt:
         (Receipt | None, [], "None"),
         (None, [], "None"),
         (Any, ["R-9"], "'R-9'"),
+        (object, ["R-9"], "'R-9'"),
+        (TypeVar("T"), ["R-9"], "'R-9'"),
         (UNANNOTATED, ["R-9"], "'R-9'"),
         (UNANNOTATED, ["12E4"], "'12E4'"),
         (UNANNOTATED, ['{"id": 9}'], "{'id': 9}"),

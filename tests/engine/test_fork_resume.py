@@ -687,25 +687,6 @@ async def test_run_waiting_for_approval_survives_store_outage() -> None:
         assert (await waiting).success
 
 
-async def test_attempt_key_is_stable_across_resume() -> None:
-    store = InMemoryCheckpointStore()
-    keys: list[str] = []
-    begun = asyncio.Event()
-
-    async def step(ctx: StepContext) -> str:
-        keys.append(ctx.attempt_key)
-        begun.set()
-        await asyncio.sleep(60 if len(keys) == 1 else 0)
-        return "done"
-
-    work = asyncio.create_task(wrap(Pipeline([step]), store=store).run(Task("t", id="r")))
-    await begun.wait()
-    work.cancel()
-    await asyncio.wait([work])
-    assert (await wrap(Pipeline([step]), store=store).resume("r")).success
-    assert keys[0] == keys[1]
-
-
 async def test_evicted_outputs_are_read_from_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint._log.outputs._MAX_CACHED_BYTES", 1)
 

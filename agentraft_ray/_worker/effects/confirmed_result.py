@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import Any
+from typing import Any, TypeVar
 
 from agentraft_ray._protocol.records import Question
 from agentraft_ray._values.codec import encode_output
@@ -23,11 +23,12 @@ _ADVICE_WITHOUT_TYPE = (
 async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
     """Return the encoded result that a human enters, or None if the declared type allows it.
 
-    `Any` is also the type of a missing annotation, so it does not count as allowing None.
+    A type that allows anything, as a missing annotation does, does not count as allowing None.
     """
     declared = call.spec.output_type
     assert declared is not None
-    is_typed = declared.annotation is not Any
+    annotation = declared.annotation
+    is_typed = not (annotation is Any or annotation is object or isinstance(annotation, TypeVar))
     if is_typed and _allows_none(declared):
         return encode_output(None)
     text = (
@@ -37,7 +38,7 @@ async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
     form = None
     if is_typed:
         with contextlib.suppress(TypeError):  # A type that has no form is entered as JSON.
-            form = AnswerForm(declared.annotation)
+            form = AnswerForm(annotation)
         question = Question(text, form=form.schema if form else "{}", cause="unknown_effect")
     else:
         question = Question(text + _ADVICE_WITHOUT_TYPE, cause="unknown_effect")

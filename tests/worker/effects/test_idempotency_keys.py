@@ -18,6 +18,10 @@ from tests.worker.helpers import TASK, coordinator_for
 pytestmark = pytest.mark.slow
 
 
+def test_context_offers_no_other_key() -> None:
+    assert [name for name in dir(StepContext) if name.endswith("_key")] == ["idempotency_key"]
+
+
 async def test_key_is_the_one_that_keyed_passes() -> None:
     async def pay(ctx: StepContext) -> bool:
         def read_key() -> str:
