@@ -24,6 +24,7 @@ from agentraft_ray._util.identity import digest, digest_of_parts
 __all__ = [
     "answers_to",
     "as_decision",
+    "call_content",
     "child_source",
     "current_id",
     "selected",
@@ -41,6 +42,11 @@ def current_id(effect_id: bytes, undone: Container[bytes]) -> bytes:
     while effect_id in undone:
         effect_id = digest_of_parts(b"after", effect_id)[:16]
     return effect_id
+
+
+def call_content(name: str, arguments: bytes) -> bytes:
+    """Return the digest of a call's name and arguments, as in `EffectAnswer.content`."""
+    return digest_of_parts(name.encode(), arguments)[:16]
 
 
 def child_source(child_id: bytes, result: bytes) -> bytes:
@@ -87,7 +93,11 @@ def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answ
 
 def undoing(effects: Iterable[ListedEffect]) -> list[EffectAnswer]:
     """Return the answers that mark effects as undone, together with the effects inside them."""
-    return [EffectAnswer("undone", ref) for it in effects for ref in (it.ref, *it.inner)]
+    answers = []
+    for effect in effects:
+        answers.append(EffectAnswer("undone", effect.ref, undone_call=effect.call.content))
+        answers += [EffectAnswer("undone", ref) for ref in effect.inner]
+    return answers
 
 
 def _changes(effect: ListedEffect, call: ListedCall | None) -> tuple[str, ...]:

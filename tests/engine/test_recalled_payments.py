@@ -165,3 +165,35 @@ async def test_answer_undone_is_remembered_for_later_forks(repair: str, route: s
         invoice.total = 1000
         result = await coordinator.resume(await coordinator.fork(run_id, "read"))
     assert (result.status, invoice.bank.paid) == ("waiting", [])
+
+
+@pytest.mark.parametrize("shape", ["reworded summary", "reworded record", "own model"])
+@pytest.mark.parametrize(("total", "decision"), [(100, ""), (1000, "continue"), (1000, "fail")])
+async def test_undone_call_needs_a_human_if_no_output_was_repeated(
+    shape: str, total: int, decision: str
+) -> None:
+    invoice = Invoice()
+
+    async def pay(ctx: StepContext) -> str:
+        if shape == "own model":
+            amount = await ctx.call(lambda: invoice.total, name="model", kind="model")
+        else:
+            amount = ctx.outputs["first"][0] if shape == "reworded record" else ctx.outputs["read"]
+        return await invoice.bank.pay(ctx, "once", amount)
+
+    steps = {
+        "reworded summary": [Step("first", lambda ctx: f"In {ctx.run_id}"), invoice.read(), pay],
+        "reworded record": [Step("first", lambda ctx: [invoice.total, f"In {ctx.run_id}"]), pay],
+        "own model": [Step("first", pay)],
+    }
+    async with coordinator_for(*steps[shape]) as coordinator:
+        await coordinator.run(TASK)
+        invoice.bank.payments.clear()
+        invoice.total = total
+        await coordinator.resume(fork := await coordinator.fork("r", "first", undone=["pay"]))
+        if decision:
+            assert invoice.bank.paid == []
+            await answer(coordinator, decision, run_id=fork)
+        if decision != "fail":
+            assert (await coordinator.resume(await coordinator.fork(fork, "first"))).success
+    assert invoice.bank.paid == ([] if decision == "fail" else [total])

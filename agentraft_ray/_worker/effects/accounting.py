@@ -12,9 +12,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from agentraft_ray._protocol.effect_answers import as_decision
+from agentraft_ray._protocol.effect_answers import as_decision, call_content
 from agentraft_ray._protocol.effect_questions import (
     MAX_LISTED_EFFECTS,
+    describe_call,
     differing,
     earlier_effect_question,
     unknown_effect_question,
@@ -61,7 +62,7 @@ class NewCall(NamedTuple):
     @property
     def content(self) -> bytes:
         """The digest of the call's name and arguments, as in `EffectAnswer.content`."""
-        return digest_of_parts(self.name.encode(), self.arguments)[:16]
+        return call_content(self.name, self.arguments)
 
     @property
     def is_child(self) -> bool:
@@ -130,6 +131,25 @@ class Accounting:
         for check in self._history.preconditions:
             await check(self._scope)
         return False
+
+    async def ask_if_undone(self) -> None:
+        """Ask before a call that equals an undone effect, unless it rests on the same outputs.
+
+        Those outputs were kept, or a human has accepted their repetition. Anything else may be the
+        old mistake in new words.
+        """
+        call = self._call
+        assert call is not None
+        decided = self._catalog.decided
+        answers = [it.effect for it in decided.decisions if it.effect]
+        undone = [it for it in answers if it.undone_call == call.content]
+        if not undone or undone[-1].content == call.content:  # That human has seen this call.
+            return
+        has_model = any(it.is_generated for it in self._scope.lineage())
+        if has_model or not any(decided.sources.issubset(it.sources) for it in undone):
+            shown = describe_call(call.listed())
+            text = f"The step requests {shown} again, although an equal effect was undone."
+            await self._execution.ask_to_continue(self._scope, (b"undone", call.id), text)
 
     async def has_counterpart(self) -> bool:
         """Return True if the call may be a changed form of an effect that nothing accounts for.

@@ -150,6 +150,8 @@ class EffectCall(StepCall):
         if record is not None and resumed is None and await self._has_happened(record, position):
             return await self._confirm(position)
         is_changed = record is None and await self._accounting().is_needed()
+        if record is None and not is_changed and self._history.catalog.decided.decisions:
+            await self._accounting().ask_if_undone()
 
         # Lease the entities and check the rules. A human's refusal needs neither.
         holder = None

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any
 
+from agentraft_ray._protocol.effect_answers import call_content
 from agentraft_ray._protocol.records import EffectRef, ListedCall, ListedEffect, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import child_record_id
@@ -57,10 +58,11 @@ def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> Liste
     """Return an effect as a question lists it. `others` includes the effects inside it."""
     action = effect.action
     result = "" if action.result is None else readable(action.result)
+    content = call_content(effect.record.public_name, effect.record.arguments)
     return ListedEffect(
         ref=effect.ref,
         kind="child" if action.kind == "child_run" else "effect",
-        call=ListedCall(action.name, shown_arguments(action.arguments)),
+        call=ListedCall(action.name, shown_arguments(action.arguments), content=content),
         result=abbreviated(result, _MAX_VALUE_CHARS),
         is_unknown=action.status == "unknown",
         inner=tuple(part.ref for part in _parts(effect, others)),
