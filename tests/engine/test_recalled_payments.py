@@ -167,10 +167,11 @@ async def test_answer_undone_is_remembered_for_later_forks(repair: str, route: s
     assert (result.status, invoice.bank.paid) == ("waiting", [])
 
 
+@pytest.mark.parametrize("route", ["once", "child"])
 @pytest.mark.parametrize("shape", ["reworded summary", "reworded record", "own model"])
 @pytest.mark.parametrize(("total", "decision"), [(100, ""), (1000, "continue"), (1000, "fail")])
 async def test_undone_call_needs_a_human_if_no_output_was_repeated(
-    shape: str, total: int, decision: str
+    route: str, shape: str, total: int, decision: str
 ) -> None:
     invoice = Invoice()
 
@@ -179,7 +180,7 @@ async def test_undone_call_needs_a_human_if_no_output_was_repeated(
             amount = await ctx.call(lambda: invoice.total, name="model", kind="model")
         else:
             amount = ctx.outputs["first"][0] if shape == "reworded record" else ctx.outputs["read"]
-        return await invoice.bank.pay(ctx, "once", amount)
+        return await invoice.bank.pay(ctx, route, amount)
 
     steps = {
         "reworded summary": [Step("first", lambda ctx: f"In {ctx.run_id}"), invoice.read(), pay],
@@ -187,10 +188,10 @@ async def test_undone_call_needs_a_human_if_no_output_was_repeated(
         "own model": [Step("first", pay)],
     }
     async with coordinator_for(*steps[shape]) as coordinator:
-        await coordinator.run(TASK)
+        [payment] = (await coordinator.run(TASK)).effects
         invoice.bank.payments.clear()
         invoice.total = total
-        await coordinator.resume(fork := await coordinator.fork("r", "first", undone=["pay"]))
+        await coordinator.resume(fork := await coordinator.fork("r", "first", undone=[payment.id]))
         if decision:
             assert invoice.bank.paid == []
             await answer(coordinator, decision, run_id=fork)

@@ -133,20 +133,15 @@ class Accounting:
         return False
 
     async def ask_if_undone(self) -> None:
-        """Ask before a call that equals an undone effect, unless it rests on the same outputs.
-
-        Those outputs were kept, or a human has accepted their repetition. Anything else may be the
-        old mistake in new words.
-        """
+        """Ask before a call that equals an undone effect, if it may repeat the old mistake."""
         call = self._call
         assert call is not None
-        decided = self._catalog.decided
-        answers = [it.effect for it in decided.decisions if it.effect]
+        catalog = self._catalog
+        answers = [it.effect for it in catalog.decided.decisions if it.effect]
         undone = [it for it in answers if it.undone_call == call.content]
         if not undone or undone[-1].content == call.content:  # That human has seen this call.
             return
-        has_model = any(it.is_generated for it in self._scope.lineage())
-        if has_model or not any(decided.sources.issubset(it.sources) for it in undone):
+        if catalog.doubts(undone[-1], self._scope):
             shown = describe_call(call.listed())
             text = f"The step requests {shown} again, although an equal effect was undone."
             await self._execution.ask_to_continue(self._scope, (b"undone", call.id), text)

@@ -10,6 +10,7 @@ from agentraft_ray._protocol.messages import EffectDecisions, KnownEffect
 from agentraft_ray._protocol.records import EffectAnswer, EffectRef, HumanDecision
 from agentraft_ray._util.identity import effect_key
 from agentraft_ray._worker.journal.execution import Execution
+from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.listed_effects import dropped_effects
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
@@ -77,6 +78,15 @@ class EffectCatalog:
                 )
             )
         }
+
+    def doubts(self, undone: EffectAnswer, scope: Scope) -> bool:
+        """Return True unless a call rests only on the outputs that have led to an undone effect.
+
+        Those outputs were kept, or a human has accepted their repetition. Anything else may be the
+        old mistake in new words.
+        """
+        has_model = any(it.is_generated for it in scope.lineage())
+        return undone.is_doubted or has_model or not self.decided.sources.issubset(undone.sources)
 
     def based_on(self, source: bytes) -> tuple[HumanDecision, ...]:
         """Return the decisions that undo effects with this one of the `EffectAnswer.sources`."""

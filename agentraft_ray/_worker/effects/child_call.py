@@ -183,7 +183,13 @@ class ChildCall(StepCall):
         """Return the decisions that have undone effects of the child since its latest record."""
         seen = earlier.child.undone if earlier.child else ()
         undone = self._history.catalog.undone_in(earlier.id)
-        return tuple(decision for name, decision in undone.items() if name not in seen)
+        return tuple(self._for_child(it) for name, it in undone.items() if name not in seen)
+
+    def _for_child(self, undone: HumanDecision) -> HumanDecision:
+        """Return a decision with this step's doubt, because a child sees only its own outputs."""
+        assert undone.effect is not None
+        is_doubted = self._history.catalog.doubts(undone.effect, self.scope)
+        return replace(undone, effect=replace(undone.effect, is_doubted=is_doubted))
 
     def _is_final(self, earlier: CallRecorded) -> bool:
         """Return True if the child is exhausted, and no `retry`, rollback or fork has followed."""
