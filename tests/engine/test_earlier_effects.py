@@ -88,6 +88,9 @@ async def test_rollback_accepts_an_effect_as_undone(route: str, amount: int | No
         await coordinator.run(TASK)
         bank.payments.clear()
         result = await answer(coordinator, "undone")
+        if amount:  # The new reading has led to the same call.
+            assert bank.paid == []
+            result = await answer(coordinator, "continue")
     assert (result.output, bank.paid) == ("booked R-2", [100])
     statuses = [effect.status for effect in result.effects]
     assert statuses == ["undone", "succeeded"]

@@ -37,6 +37,8 @@ class Clerk:
             return self._before_rollback(wait, habit)
         if wait.effects:
             return self._about_earlier_effects(wait, habit)
+        if "an equal effect was undone" in wait.question:
+            return _answer(wait, "continue")
         items = _ITEM.findall(wait.question)
         require(items, "finish", f"the bank's records cannot answer {wait.question!r}")
         receipts = [it.receipt for it in self._account.payments if it.item == items[0]]
