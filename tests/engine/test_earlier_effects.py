@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
@@ -88,6 +88,9 @@ async def test_rollback_accepts_an_effect_as_undone(route: str, amount: int | No
         await coordinator.run(TASK)
         bank.payments.clear()
         result = await answer(coordinator, "undone")
+        if amount:  # The new reading has led to the same call.
+            assert bank.paid == []
+            result = await answer(coordinator, "continue")
     assert (result.output, bank.paid) == ("booked R-2", [100])
     statuses = [effect.status for effect in result.effects]
     assert statuses == ["undone", "succeeded"]
@@ -268,6 +271,8 @@ class Receipt:
         (Receipt | None, [], "None"),
         (None, [], "None"),
         (Any, ["R-9"], "'R-9'"),
+        (object, ["R-9"], "'R-9'"),
+        (TypeVar("T"), ["R-9"], "'R-9'"),
         (UNANNOTATED, ["R-9"], "'R-9'"),
         (UNANNOTATED, ["12E4"], "'12E4'"),
         (UNANNOTATED, ['{"id": 9}'], "{'id': 9}"),
