@@ -128,7 +128,7 @@ class Client:
 
     def _request(self, parents: tuple[tuple[int, bytes | None], ...]) -> dict[str, Any]:
         self.tickets += 1
-        identity = self.compiled.plan.fingerprint
+        identity = self.compiled.identity
         return {
             "ticket": self.tickets,
             "definition": identity,

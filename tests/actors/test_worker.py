@@ -153,7 +153,7 @@ async def test_step_of_unloaded_definition_is_not_run() -> None:
     client = Client(worker(of), of)
     request = client.work()
     assert await client.exchange(request) == [DefinitionMissing(request.ticket)]
-    assert await client.load() == Loaded(of.plan.fingerprint)
+    assert await client.load() == Loaded(of.identity)
     assert output(await client.ask(client.work())) == "run a the goal 1"
 
 
