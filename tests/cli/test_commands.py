@@ -24,7 +24,7 @@ from typing import Any
 import click
 import pytest
 
-from agentraft_ray import Pipeline, RunResult, Step, Task, wrap
+from agentraft_ray import Pipeline, RunResult, Step, Task, __version__, wrap
 from agentraft_ray._cli.main import cli
 from agentraft_ray._cli.output import worst
 from agentraft_ray._worker.compiled_pipeline import RunSettings
@@ -915,7 +915,7 @@ def test_local_run_does_not_import_ray(project: Path) -> None:
 @pytest.mark.slow
 def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None:
     assert "Exit codes:" in agentraft("--help").out
-    assert re.fullmatch(r"agentraft, version \d+\.\d+\.\d+\n", agentraft("--version").out)
+    assert agentraft("--version").out == f"agentraft, version {__version__}\n"
     script = (
         "import sys\n"
         "from agentraft_ray._cli.main import main\n"

@@ -250,7 +250,7 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
         assert (await runner.run(Task("both", id="parent"))).status == "failed"
         assert (await store.archive_finished()).runs == 3
         assert (await runner.retry("parent")).output == ["done", "done"]
-    assert calls == ["first", "second", "second"]
+    assert calls == ["first", "second"] * 2  # A retry also repeats a finished child of plain code.
 
 
 @pytest.mark.slow
