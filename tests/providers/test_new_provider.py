@@ -46,7 +46,7 @@ print(json.dumps([*facts, str(sdk.base_url), sdk.api_key]))
 
 def add_provider(package: Path) -> None:
     section = (ROOT / "CONTRIBUTING.md").read_text().partition("**A model provider**")[2]
-    entry, module = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[:2]
+    entry, module = re.findall(r"```(?:text|python)\n(.*?)```", section, re.DOTALL)[:2]
     (package / "_providers" / "acme.py").write_text(module)
     registry = package / "_providers" / "registry.py"
     registry.write_text(registry.read_text().replace(TABLE, TABLE + textwrap.indent(entry, "    ")))

@@ -74,7 +74,7 @@ def test_archive_defaults_depend_on_location_and_limits(
         resolved(None, None, archive_retention_s=DAY)
     with pytest.raises(InvalidConfig, match="archive requires store="):
         wrap(PIPELINE, store="memory", archive=tmp_path)
-    monkeypatch.setattr("agentraft_ray._util.extras._is_installed", lambda module: False)
+    monkeypatch.setattr("agentraft_ray._util.extras.is_installed", lambda module: False)
     assert resolved(None, tmp_path) == (False, 7)
     with pytest.raises(MissingExtra):
         resolved("s3://runs", None)
