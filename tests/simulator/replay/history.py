@@ -93,7 +93,6 @@ class History:
         self.trace = Trace()
         self.has_retried = False
         self.stopped_children: set[str] = set()
-        self.inherited: set[str] = set()  # effects of the child run that this run replaces
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
         self._fail = fail
@@ -238,6 +237,10 @@ class History:
         """Return the outermost entry with an outcome that encloses `key`, or else `key`."""
         return next((key[:end] for end in range(1, len(key)) if key[:end] in self._entries), key)
 
+    def has_started(self, name: str) -> bool:
+        """Return True if this run has started an effect, and not another run of its family."""
+        return name in self._started
+
     # --- the end of an attempt ---
 
     def take(self, record: Record) -> None:
@@ -247,8 +250,6 @@ class History:
                 name = record.name.split()[0]
                 if record.error is not None:
                     self._raised.add(name)
-                if name not in self._started:
-                    self.inherited.add(name)
             case CallRecorded(kind="effect", stage="began"):
                 if (name := record.name.split()[0]) not in self._started:
                     self._started.add(name)

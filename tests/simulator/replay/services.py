@@ -179,7 +179,8 @@ class Services:
             # A child also asks about an equal effect of a sibling that its parent has dropped.
             is_of_sibling = "." in run and "in the child run" in text
             # A replacement inherits effects but no other outcomes, so it can take another course.
-            is_inherited = bool(earlier) and history.inherited.issuperset(earlier)
+            # A new child also asks about an equal effect that its parent may have given up.
+            is_inherited = bool(earlier) and not any(map(history.has_started, earlier))
             is_parents_change = is_of_sibling or (is_inherited and not history.has_retried)
             asker = world.history(run.partition(".")[0]) if is_parents_change else history
             is_of_stopped = any(child in text for child in asker.stopped_children)

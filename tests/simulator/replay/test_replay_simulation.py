@@ -30,6 +30,7 @@ REGRESSIONS = {
     3897: "a cancelled call that runs again replays its completed calls",
     822651: "a call whose agent has run tools in parallel is not repeated in place",
     940412: "a replacement child asks about an inherited effect that loses a race",
+    980788: "a new child of a retried run asks about an equal effect of its parent",
     4208755: "the wait for parallel cancelled calls does not double with each retry",
     4209508: "a call that first ran beside a child run is kept in every retry",
     5301015: "the wait for a recorded cancellation does not count toward the timeout",
