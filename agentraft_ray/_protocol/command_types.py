@@ -43,7 +43,7 @@ class BaseCommand(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def is_from_parent(self) -> bool:
-        """Whether the run's parent has sent the command, and thus need not be woken."""
+        """True if the parent run sent the command. The parent is then not woken."""
         return False
 
 
@@ -69,7 +69,7 @@ class ReviewCommand(BaseCommand, frozen=True, kw_only=True):
 
     @property
     def has_reason(self) -> bool:
-        """Whether the command may overrule a finding or a refusal."""
+        """True if the command has a note, which is required to overrule a finding or refusal."""
         return bool(self.note.strip())
 
 

@@ -214,7 +214,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_generator(self) -> bool:
-        """Whether the model only has to generate text."""
+        """True if the model is used only to generate text."""
         return self.mode == "generate" and self.probe is None
 
     @property

@@ -36,7 +36,7 @@ def is_hub_id(address: str | os.PathLike[str], revision: str = "") -> bool:
 
 
 def folder_address(folder: str | os.PathLike[str]) -> str:
-    """Return a path as a text that is no hub id in any working directory. A URL is unchanged.
+    """Return a path as a string, prefixed with "./" if it looks like a Hugging Face id.
 
     >>> folder_address("models/teams"), folder_address("s3://models/teams")
     ('./models/teams', 's3://models/teams')
