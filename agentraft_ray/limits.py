@@ -321,6 +321,9 @@ def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str])
             )
 
 
+_CACHE_WRITE_FACTOR = 1.25
+
+
 @dataclass(frozen=True, slots=True)
 class Price:
     """The price of a model in US dollars per million tokens.
@@ -331,7 +334,7 @@ class Price:
         cached_input: The price of input tokens read from the provider's prompt cache. Defaults to
             `input`.
         cache_write: The price of input tokens written to the provider's prompt cache. Defaults to
-            `input`.
+            1.25 times `input`, which Anthropic and OpenAI charge.
         search: The price of 1,000 web or file searches that the provider runs. Without it, the
             cost of a call that searches is unknown.
 
@@ -379,7 +382,7 @@ class Price:
             cache_write_tokens: The number of input tokens written to the prompt cache.
         """
         read = self.input if self.cached_input is None else self.cached_input
-        write = self.input if self.cache_write is None else self.cache_write
+        write = _CACHE_WRITE_FACTOR * self.input if self.cache_write is None else self.cache_write
         uncached = max(0, input_tokens - cache_read_tokens - cache_write_tokens)
         return (
             uncached * self.input

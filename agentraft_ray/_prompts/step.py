@@ -42,8 +42,8 @@ from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
 from agentraft_ray._serving.settings import EngineOptions
-from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief

@@ -90,8 +90,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
         is_typed: See `Step.is_typed`. The fingerprint omits it.
         is_certified: Whether the step has an error bound. The fingerprint omits it.
-        prompts: `Step.prompt_texts` if there is no goal, so that labelled cases give a judge the
-            same prompt as the run. The fingerprint omits it.
+        prompts: `Step.prompt_texts`, so that labelled cases give a judge the same prompt as the
+            run. The fingerprint omits it.
         placeholders: The names in the step's template, which are the default inputs of a trained
             classifier. The fingerprint omits them.
         checks: The ids of the members of the step's own verifier, and of its type's validators.

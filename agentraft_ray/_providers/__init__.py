@@ -25,7 +25,15 @@ from agentraft_ray._providers.connections import (
     loop_connections,
 )
 from agentraft_ray._providers.context_window import Probe, filled_context, truncation_of
-from agentraft_ray._providers.models import TOOL_APIS, Mechanism, ModelTraits, Thinking, adapted
+from agentraft_ray._providers.models import (
+    TOOL_APIS,
+    Mechanism,
+    ModelTraits,
+    Thinking,
+    adapted,
+    without_marks,
+)
+from agentraft_ray._providers.prompt_cache import PromptMarks, mentions_caching
 from agentraft_ray._providers.registry import (
     DEFAULT_MODELS,
     PROVIDERS,
@@ -48,6 +56,7 @@ from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import AgentRaftError, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -78,6 +87,8 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+_WAIT_SHARE = 0.2  # The part of its timeout for which a request may wait for the prompt cache.
 
 
 async def complete(
@@ -200,29 +211,19 @@ async def _send(
     user: Content,
     timeout_s: float,
 ) -> Completion | VerifierFault:
-    """Send a request, and repeat it with weaker options while the server rejects it.
-
-    The options are remembered only if they succeed, because the fault may be in one input.
-    """
-    answer: Completion | VerifierFault
+    """Send a request with marks for the prompt cache, and learn from a truncated reply."""
     traits = _traits(connections, config)
-    rejected = set[ModelTraits]()
-    while True:
-        prompts = (
-            (system, user) if traits.system or not system else ("", joined(system, "\n\n", user))
+    prompts = _prompts(traits, system, user)
+    with PromptMarks(connections.starts, config.traits_key, *prompts) as prompt:
+        if traits.accepts_marks:
+            marks = await prompt.choose(_WAIT_SHARE * timeout_s)
+            # During the wait, the server may have rejected the options of another request.
+            latest = _traits(connections, config)
+            is_valid = latest.accepts_marks and latest.system == traits.system
+            traits = latest._replace(marks=marks) if marks and is_valid else latest
+        answer, traits = await _send_adapting(
+            client, connections, config, traits, system, user, timeout_s
         )
-        try:
-            with allow_incomplete(), assigned(called_provider, config.provider):
-                answer = await client.send(config, traits, *prompts, timeout_s)
-            break
-        except Exception as error:
-            rejected.add(traits)
-            other = adapted(config.api, traits, str(error))
-            if model_fault(error) is not FaultKind.BAD_REQUEST or not other or other in rejected:
-                raise
-            traits = other
-    if rejected:
-        connections.traits[config.traits_key] = traits
     if (
         isinstance(answer, VerifierFault)
         or answer.stop is not StopReason.TRUNCATED
@@ -251,6 +252,68 @@ async def _send(
     return answer
 
 
+async def _send_adapting(
+    client: Any,
+    connections: ProviderConnections,
+    config: ProviderConfig,
+    traits: ModelTraits,
+    system: str,
+    user: Content,
+    timeout_s: float,
+) -> tuple[Completion | VerifierFault, ModelTraits]:
+    """Repeat a request with weaker options while the server rejects it. Return the last options.
+
+    The options are remembered only if they succeed, because the fault may be in one input.
+    """
+    rejected: list[ModelTraits] = []
+    while True:
+        try:
+            with allow_incomplete(), assigned(called_provider, config.provider):
+                answer = await client.send(
+                    config, traits, *_prompts(traits, system, user), timeout_s
+                )
+            break
+        except Exception as error:
+            rejected.append(traits)
+            other = _after_rejection(config, traits, error)
+            if other is None or other in rejected:
+                raise
+            traits = other
+    if rejected:
+        # The marks were at fault only if their removal was the change that succeeded.
+        blames_marks = rejected[-1].accepts_marks and not traits.accepts_marks
+        if blames_marks:
+            warn_once(
+                "%s rejects marks for its prompt cache, so shared text may cost the full price.",
+                config.endpoint,
+            )
+        accepts_marks = rejected[0].accepts_marks and not blames_marks
+        connections.traits[config.traits_key] = traits._replace(
+            accepts_marks=accepts_marks, marks=()
+        )
+    return answer, traits
+
+
+def _after_rejection(
+    config: ProviderConfig, traits: ModelTraits, error: Exception
+) -> ModelTraits | None:
+    """Return the options to try after an error, or None if other options would not help."""
+    kind = model_fault(error)
+    if kind is FaultKind.BAD_REQUEST:
+        return adapted(config.api, traits, str(error))
+    # Bedrock denies access if a model without a prompt cache receives a mark.
+    if traits.marks and type(error).__name__ == "AccessDeniedException":
+        return without_marks(traits)
+    return None
+
+
+def _prompts(traits: ModelTraits, system: str, user: Content) -> tuple[str, Content]:
+    """Return the system prompt and the user's message, joined if the model needs that."""
+    if traits.system or not system:
+        return system, user
+    return "", joined(system, "\n\n", user)
+
+
 def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
     found = connections.traits.get(config.traits_key)
     if found is None:
@@ -263,6 +326,7 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
             mechanism = Mechanism.TOOL
         found = found._replace(
             mechanism=mechanism,
+            accepts_marks=found.accepts_marks and not mentions_caching(config.options_json),
             # Only verdicts are too short for reasoning.
             thinking=found.thinking if reply == VERDICT else Thinking.AS_IS,
             string_formats=bool(reply.plain_json) and mechanism is not Mechanism.PROMPT,

@@ -8,11 +8,14 @@ from typing import Any
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.prompt_cache import marked_blocks
 from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
+
+_MARK = {"cache_control": {"type": "ephemeral"}}
 
 
 async def open_client(config: ProviderConfig) -> AnthropicClient:
@@ -37,11 +40,12 @@ class AnthropicClient(SdkClient):
         timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Messages request. The SDK's errors propagate."""
-        content = user if isinstance(user, str) else list(map(_block, user))
+        instructions = marked_blocks(system, traits.marks, _block, _MARK, is_system=True)
+        content = marked_blocks(user, traits.marks, _block, _MARK)
         body = {
             "model": config.model,
             "max_tokens": config.output_token_limit(traits),
-            **({"system": system} if system else {}),
+            **({"system": instructions} if system else {}),
             "messages": [{"role": "user", "content": content}],
             **_options(config, traits),
         }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.prompt_cache import split_at
 from agentraft_ray._providers.registry import BEDROCK_REGION
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray._values.media_types import EXTENSIONS, PDF, Attachment
@@ -148,8 +150,11 @@ def _request(
         inference["temperature"] = config.temperature
     request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}
     if system:
-        request["system"] = [{"text": system}]
-    request["messages"] = [{"role": "user", "content": _blocks(user, config.model)}]
+        request["system"] = _blocks([system], 0, traits, config.model)
+    content = _blocks([user] if isinstance(user, str) else user, 1, traits, config.model)
+    if user and not text_in(user):  # Bedrock requires text beside a document.
+        content.insert(0, {"text": "File:"})
+    request["messages"] = [{"role": "user", "content": content}]
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
         structure = {"jsonSchema": {"schema": json.dumps(reply.schema(traits)), "name": reply.name}}
@@ -175,12 +180,17 @@ def _request(
     return whole
 
 
-def _blocks(user: Content, model: str) -> list[dict[str, Any]]:
-    if isinstance(user, str):
-        return [{"text": user}]
-    # Bedrock requires text beside a document.
-    parts = user if text_in(user) else ["File:", *user]
-    return [_block(part, number, model) for number, part in enumerate(parts)]
+def _blocks(
+    parts: Sequence[str | Attachment], first: int, traits: ModelTraits, model: str
+) -> list[dict[str, Any]]:
+    """Return the blocks of a message whose first part has the number `first`."""
+    blocks = []
+    for number, part in enumerate(parts, first):
+        for piece, is_marked in split_at(traits.marks, number, part):
+            blocks.append(_block(piece, number, model))
+            if is_marked:
+                blocks.append({"cachePoint": {"type": "default"}})
+    return blocks
 
 
 def _block(part: str | Attachment, number: int, model: str) -> dict[str, Any]:

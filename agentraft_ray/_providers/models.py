@@ -15,6 +15,7 @@ from agentraft_ray._providers.output_limits import rejects_output_limit
 
 __all__ = [
     "TOOL_APIS",
+    "CacheMark",
     "FileLimits",
     "Mechanism",
     "ModelTraits",
@@ -22,6 +23,7 @@ __all__ = [
     "adapted",
     "bills_search_per_prompt",
     "model_keys",
+    "without_marks",
 ]
 
 
@@ -43,6 +45,18 @@ class Thinking(str, Enum):
     LEAST = "least"  # the minimum, for models whose reasoning cannot be turned off
 
 
+class CacheMark(NamedTuple):
+    """The end of a prompt's start that the provider should cache.
+
+    Attributes:
+        part: 0 for the system prompt, or the number (from 1) of a part of the user's message.
+        end: The offset in that part's text. A file is marked as a whole.
+    """
+
+    part: int
+    end: int
+
+
 class ModelTraits(NamedTuple):
     """The request options that a model needs.
 
@@ -57,6 +71,8 @@ class ModelTraits(NamedTuple):
         template_options: Whether the server may accept ``chat_template_kwargs``, as llama.cpp and
             vLLM do.
         string_formats: Whether to send a schema with the keyword ``format``.
+        accepts_marks: Whether the model accepts marks for its prompt cache.
+        marks: The marks of one request. They are never remembered for the model.
     """
 
     mechanism: Mechanism
@@ -67,6 +83,8 @@ class ModelTraits(NamedTuple):
     ran_out_thinking: bool = False
     template_options: bool = False
     string_formats: bool = False
+    accepts_marks: bool = False
+    marks: tuple[CacheMark, ...] = ()
 
     @property
     def needs_thinking_tokens(self) -> bool:
@@ -99,11 +117,16 @@ TOOL_APIS = ("anthropic", "converse")
 def adapted(api: str, traits: ModelTraits, message: str) -> ModelTraits | None:
     """Return the options to try after a request was rejected, or None if none are left.
 
-    They omit the option that the error message names, or else have a weaker output format.
+    They omit the option that the error message names, or else the marks for the prompt cache, or
+    else have a weaker output format.
     """
     message = _FIELD_PATH.sub("", message)  # A field of the schema may be named like an option.
     if rejects_output_limit(message):
         return None
+    # OpenAI's requests always select the mode of the cache.
+    is_marked = bool(traits.marks) or (traits.accepts_marks and api == "openai_chat")
+    if is_marked and "cach" in message.lower():
+        return without_marks(traits)
     if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
     if api == "openai_chat" and (
@@ -121,12 +144,19 @@ def adapted(api: str, traits: ModelTraits, message: str) -> ModelTraits | None:
         return traits._replace(
             thinking=Thinking.LEAST if traits.thinking is Thinking.OFF else Thinking.AS_IS
         )
+    if is_marked:  # A gateway may reject the blocks that carry the marks, without naming them.
+        return without_marks(traits)
     if traits.system and _SYSTEM_WORDS.search(message):
         return traits._replace(system=False)
     if traits.string_formats:
         return traits._replace(string_formats=False)
     weaker = (_WEAKER_TOOL if api in TOOL_APIS else _WEAKER_MODE).get(traits.mechanism)
     return None if weaker is None else traits._replace(mechanism=weaker)
+
+
+def without_marks(traits: ModelTraits) -> ModelTraits:
+    """Return the options for a server that rejects marks for the prompt cache."""
+    return traits._replace(accepts_marks=False, marks=())
 
 
 def bills_search_per_prompt(model: str) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.prompt_cache import marked_blocks
 from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
@@ -19,6 +20,7 @@ from agentraft_ray.taxonomy import VerifierFault
 __all__ = ["OpenAIClient", "chat_request", "open_client"]
 
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
+_MARK = {"prompt_cache_breakpoint": {"mode": "explicit"}}
 
 
 async def open_client(config: ProviderConfig) -> OpenAIClient:
@@ -68,9 +70,11 @@ def chat_request(
         options["chat_template_kwargs"] = {"enable_thinking": False}
     if traits.temperature and config.temperature is not None:
         options["temperature"] = config.temperature
-    messages: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
-    content = user if isinstance(user, str) else list(map(_part, user))
-    messages.append({"role": "user", "content": content})
+    if traits.accepts_marks:  # The default mode charges for writing every whole prompt.
+        options["prompt_cache_options"] = {"mode": "explicit"}
+    instructions = marked_blocks(system, traits.marks, _part, _MARK, is_system=True)
+    messages = [{"role": "system", "content": instructions}] if system else []
+    messages.append({"role": "user", "content": marked_blocks(user, traits.marks, _part, _MARK)})
     return {"model": config.model, "messages": messages, **options}
 
 

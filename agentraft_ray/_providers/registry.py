@@ -73,6 +73,8 @@ class Provider:
         traits: Patterns of model names with their request options. The first match wins, and the
             last pattern must be "", which matches every name.
         compatible_traits: The same for the servers of third parties, if they differ.
+        marked_models: A pattern of the names of the models that accept marks for the prompt cache,
+            or "" if no model does.
         file_limits: The limits on the files of a request. Where models differ, the higher limits.
     """
 
@@ -90,6 +92,7 @@ class Provider:
     default_model: str
     traits: _Traits = (("", _SCHEMA),)
     compatible_traits: _Traits = ()
+    marked_models: str = ""
     file_limits: FileLimits = _USUAL_FILE_LIMITS
 
     @property
@@ -214,6 +217,7 @@ PROVIDERS: dict[str, Provider] = {
         sdk_finds_server=True,
         default_model="global.anthropic.claude-haiku-4-5-20251001-v1:0",
         traits=_BEDROCK_TRAITS,
+        marked_models=r"claude-(?:3-7|3-5-haiku|[a-z]+-(?:[4-9]|\d\d))|amazon\.nova",
         file_limits=FileLimits(18_750_000, pages=100, images=20, pdfs=5),
     ),
     "openai": Provider(
@@ -227,6 +231,8 @@ PROVIDERS: dict[str, Provider] = {
         default_model="gpt-6-luna",
         traits=_OPENAI_TRAITS,
         compatible_traits=_COMPATIBLE_TRAITS,
+        # Earlier models cache without marks. Azure calls GPT-3.5 "gpt-35".
+        marked_models=r"(?:^|/)gpt-(?:5\.(?:[6-9]|\d\d)|[6-9]|1\d)",
     ),
     "anthropic": Provider(
         module="anthropic",
@@ -239,6 +245,7 @@ PROVIDERS: dict[str, Provider] = {
         url_variables=("ANTHROPIC_BASE_URL",),
         default_model="claude-haiku-5-5",
         traits=_ANTHROPIC_TRAITS,
+        marked_models="claude",
         file_limits=FileLimits(24_000_000, pages=600, images=600),
     ),
     "gemini": Provider(
@@ -281,7 +288,9 @@ def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTr
         return _SCHEMA
     known = PROVIDERS[provider]
     rows = known.compatible_traits if compatible and known.compatible_traits else known.traits
-    return next(traits for pattern, traits in rows if not pattern or re.search(pattern, model))
+    found = next(traits for pattern, traits in rows if not pattern or re.search(pattern, model))
+    accepts_marks = bool(known.marked_models and re.search(known.marked_models, model))
+    return found._replace(accepts_marks=accepts_marks)
 
 
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:

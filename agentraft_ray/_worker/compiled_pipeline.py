@@ -481,7 +481,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 is_typed=step.is_typed,
                 is_certified=step.bound is not None,
                 shape=output.shape.encode(),
-                prompts=() if step.goal else step.prompt_texts,
+                prompts=step.prompt_texts,
                 placeholders=step.prompt.placeholders
                 if step.prompt and step.prompt.template
                 else (),

@@ -183,7 +183,7 @@ def _parse_openai(
     return ProviderRequest(
         "openai",
         body["model"],
-        by_role.get("system", ""),
+        _text(by_role.get("system") or ""),
         _text(by_role["user"] or ""),
         mechanism,
         body,
@@ -391,7 +391,7 @@ def _parse_bedrock(
         "bedrock",
         unquote(found[1]),
         system,
-        body["messages"][0]["content"][0].get("text", ""),
+        _text(body["messages"][0]["content"]),
         mechanism,
         body,
         headers,

@@ -21,9 +21,10 @@ from typing import Self
 
 import click
 
+from agentraft_ray.testing._bill import Bill, Charge
 from agentraft_ray.testing._wire_formats import ProviderRequest, Reply, parse_request
 
-__all__ = ["PASS", "ModelServer", "ProviderRequest", "Reply"]
+__all__ = ["PASS", "Bill", "Charge", "ModelServer", "ProviderRequest", "Reply"]
 
 PASS = {
     "verdict": "PASS",
@@ -46,6 +47,8 @@ class ModelServer:
         address: The URL of the server, set when it starts.
         record_requests: Whether to append each request to `requests`.
         tls: The TLS context for serving HTTPS, or None for HTTP.
+        bill: Replaces the input tokens of each successful reply with the usage that a provider
+            would report, including the reads and writes of its prompt cache.
     """
 
     script: Script = lambda request: Reply(verdict=PASS)
@@ -54,6 +57,7 @@ class ModelServer:
     address: str = ""
     record_requests: bool = True
     tls: ssl.SSLContext | None = None
+    bill: Bill | None = None
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -121,8 +125,13 @@ class ModelServer:
             self.requests.append(request)
         answer = self.script(request)
         reply = answer if isinstance(answer, Reply) else await answer
+        bill = self.bill if reply.status == HTTPStatus.OK else None
+        if bill is not None:
+            reply = bill.charge(request, reply)
         if reply.delay_s:
             await asyncio.sleep(reply.delay_s)
+        if bill is not None:
+            bill.store(request)
         status, more, data = wire.respond(reply, request)
         # boto3 notices that a stream was cut only if it is chunked.
         is_chunked = request.is_streamed and reply.cut_after is not None

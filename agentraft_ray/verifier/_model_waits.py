@@ -7,7 +7,7 @@ import time
 from dataclasses import replace
 
 from agentraft_ray._serving.settings import is_not_ready
-from agentraft_ray._serving.waits import around_model_waits
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier._base import Verifier, VerifyInput, ask
 

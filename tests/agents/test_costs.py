@@ -184,7 +184,7 @@ def test_prices_do_not_change_the_fingerprint() -> None:
     assert first.plan.fingerprint == second.plan.fingerprint
 
 
-@pytest.mark.parametrize(("own", "usd"), [(None, 0.03), ({"m": Price(1, 0)}, 0.001)])
+@pytest.mark.parametrize(("own", "usd"), [(None, 0.03), ({"m": Price(1, 0)}, 0.00125)])
 async def test_verifier_falls_back_to_the_prices_of_wrap(
     own: dict[str, Price] | None, usd: float
 ) -> None:

@@ -334,7 +334,11 @@ async def test_url_variable_is_equivalent_to_base_url(
         await judge.verify(request()) for judge in (explicit, pickle.loads(pickle.dumps(detected)))
     ]
     assert [(verdict.passed, verdict.cost.usd) for verdict in verdicts] == [(True, None)] * 3
-    assert [asked.body for asked in server.requests] == [server.requests[1].body] * 3
+    # The third request to Claude marks its prompt for the cache.
+    sent = [
+        {**asked.body, "system": asked.system, "messages": asked.user} for asked in server.requests
+    ]
+    assert sent == [sent[1]] * 3
     assert server.requests[0].body["max_tokens"] == 400
     assert len(loop_connections().endpoints) == 1
 

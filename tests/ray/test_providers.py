@@ -1,4 +1,4 @@
-"""Tests that runs on Ray wait out a provider's rate limit and then continue."""
+"""Tests that runs on Ray wait out a provider's rate limit, and use its prompt cache."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from agentraft_ray import (
     StepContext,
     Task,
     TieredVerifier,
+    llm,
     wrap,
 )
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
+from agentraft_ray.testing.model_server import PASS, Bill, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import LLMVerifier
 
 pytestmark = pytest.mark.ray
@@ -73,3 +74,22 @@ async def test_runs_wait_out_provider_rate_limit_and_continue(cluster: Cluster) 
     assert all(at - tried_at >= PROBE_S for at, _ in others), asked
     # A lost verdict is requested again, so the number of requests per city may vary.
     assert {city for _, city in asked[1:]} == set(CITIES), asked
+
+
+async def test_each_process_learns_which_text_to_cache(cluster: Cluster) -> None:
+    rules = "\n".join(f"Team {n} handles the complaints about product {n}." for n in range(200))
+
+    def script(request: ProviderRequest) -> Reply:
+        return Reply(verdict=PASS) if "You judge" in request.system else Reply(text="Team 7")
+
+    bill = Bill()
+    async with ModelServer(script, bill=bill) as server:
+        model = "anthropic:claude-haiku-5-5"
+        sort = llm(rules + "\n{text}", model=model, base_url=server.address)
+        judge = LLMVerifier(model=model, base_url=server.address)
+        coordinator = wrap(Step("sort", sort, verifier=judge), cluster=cluster)
+        rows = [{"text": f"Order {n} is late."} for n in range(60)]
+        status = await coordinator.batch(rows, name="cached").aio.run()
+    assert status.succeeded == len(rows)
+    read = sum(charge.cache_read_tokens for charge in bill.charges)
+    assert read > 0.7 * sum(charge.input_tokens for charge in bill.charges)

@@ -16,7 +16,7 @@ from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._providers.openai import chat_request
 from agentraft_ray._serving.settings import Engines, EngineSettings
 from agentraft_ray._serving.vllm.server import current_engines
-from agentraft_ray._serving.waits import around_model_waits
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind, VerifierFault

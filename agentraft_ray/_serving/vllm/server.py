@@ -48,9 +48,9 @@ from agentraft_ray._serving.vllm.command import (
     serve_command,
     serve_environment,
 )
-from agentraft_ray._serving.waits import around_model_waits
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.private_files import open_private, private_folder
 from agentraft_ray._util.retries import retry

@@ -17,7 +17,7 @@ from agentraft_ray._protocol.records import (
     GuardCheck,
     GuardVerdict,
 )
-from agentraft_ray._serving.waits import around_model_waits
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._worker.effects.approval import CallApproval

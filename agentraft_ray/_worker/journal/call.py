@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.hooks.errors import revealed
 from agentraft_ray._providers.limited_calls import limited
-from agentraft_ray._serving.waits import around_model_waits
+from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief

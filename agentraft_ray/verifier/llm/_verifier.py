@@ -400,7 +400,10 @@ class LLMVerifier(ThresholdVerifier):
         reasons: list[str] = []
         for number, part in enumerate(parts, 1):
             context = await self._build(
-                request, partial(sources.context, part, self._context_chars, self._rubric)
+                request,
+                partial(
+                    sources.context, part, self._context_chars, self._rubric, prompts_first=True
+                ),
             )
             if context.left_out:
                 limit = f"context_chars={self._context_chars}"

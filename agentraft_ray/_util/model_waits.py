@@ -1,4 +1,4 @@
-"""The hook through which a step stops its clock while a model's server starts."""
+"""The hook through which a step stops its clock while a request waits for its model."""
 
 from __future__ import annotations
 
@@ -11,4 +11,7 @@ __all__ = ["around_model_waits"]
 around_model_waits: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
     "agentraft_model_waits", default=nullcontext
 )
-"""The context in which a request waits for a self-hosted model. A step stops its clock there."""
+"""The context in which a request waits for a self-hosted model, or for a write to a prompt cache.
+
+A step stops its clock there.
+"""
