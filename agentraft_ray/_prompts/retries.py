@@ -1,12 +1,28 @@
-"""The message that tells a model why its previous answer was rejected."""
+"""The request of a retry, which differs from the rejected ones by its hint or by sampling."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from agentraft_ray._protocol.hints import text_of_notes
+from agentraft_ray._providers.base import ProviderConfig
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
-__all__ = ["correction", "describe_rejection"]
+__all__ = [
+    "RejectedRequest",
+    "Resampling",
+    "correction",
+    "correction_by_reviewers",
+    "describe_rejection",
+    "rejected_requests",
+    "resampling_for",
+]
 
 
 def correction(ctx: StepContext) -> str | None:
@@ -18,6 +34,94 @@ def correction(ctx: StepContext) -> str | None:
     return None if feedback is None else describe_rejection(feedback[1])
 
 
+def correction_by_reviewers(ctx: StepContext) -> str | None:
+    """Return the part of `correction` that consists of the reviewers' notes, or None."""
+    notes = text_of_notes(journal_of(ctx).replay.notes)
+    return describe_rejection(notes) if notes else None
+
+
 def describe_rejection(hint: str) -> str:
     """Return the message that tells a model that its answer was rejected, followed by `hint`."""
     return f"{REJECTION_NOTICE} Do better this time: {hint}"
+
+
+class RejectedRequest(NamedTuple):
+    """A request of a rejected attempt. `reply` is None if the request has raised an exception."""
+
+    system: str
+    prompt: str
+    reply: str | None
+
+    def has_prompt(self, system: str, prompt: str) -> bool:
+        """Return whether the request had these texts, with or without a correction."""
+        is_corrected = self.prompt.startswith(f"{prompt}\n\n{REJECTION_NOTICE}")
+        return self.system == system and (self.prompt == prompt or is_corrected)
+
+
+async def rejected_requests(ctx: StepContext, model: str | None) -> list[RejectedRequest]:
+    """Return the requests that a step's rejected attempts have sent to a model through `llm`."""
+    if ctx.host is None:
+        return []
+    journal = journal_of(ctx)
+    requests = []
+    for record in await journal.records_at(journal.replay.all_rejected_calls):
+        details = record.details
+        if details is None or (details.kind, record.name) != ("model", model):
+            continue
+        arguments = _decoded(details.arguments) or {}
+        system = arguments.get("system")
+        prompt = arguments.get("prompt")
+        reply = _decoded(record.output)
+        if isinstance(system, str) and isinstance(prompt, str):
+            is_text = record.error is None and isinstance(reply, str)
+            requests.append(RejectedRequest(system, prompt, reply if is_text else None))
+    return requests
+
+
+def _decoded(payload: Any) -> Any:
+    return None if payload is None else decode_output(payload.data)
+
+
+@dataclass(frozen=True)
+class Resampling:
+    """The settings with which a retry samples its reply.
+
+    Attributes:
+        samples: The number of replies to request at once.
+        choose: Returns one of several replies, which are sorted from the likeliest.
+    """
+
+    temperature: float = 1.0
+    samples: int = 1
+    choose: Callable[[Sequence[str]], str] | None = None
+
+    def applied_to(self, config: ProviderConfig) -> ProviderConfig:
+        """Return the settings of the retry's request."""
+        options = json.loads(config.options_json)
+        for fields in _sampling_fields(options):
+            fields.pop("temperature", None)
+        return replace(
+            config,
+            temperature=self.temperature,
+            samples=self.samples,
+            options_json=json.dumps(options),
+        )
+
+
+async def resampling_for(
+    ctx: StepContext, config: ProviderConfig, model: str | None, system: str, prompt: str
+) -> Resampling | None:
+    """Return the settings that keep a request from being repeated at temperature 0, or None."""
+    temperature = config.temperature
+    for fields in _sampling_fields(config.options):
+        temperature = fields.get("temperature", temperature)
+    if temperature != 0:
+        return None
+    requests = await rejected_requests(ctx, model)
+    is_repeat = any((it.system, it.prompt) == (system, prompt) for it in requests)
+    return Resampling() if is_repeat else None
+
+
+def _sampling_fields(options: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the parts of a user's options that may have a temperature."""
+    return [options, options.get("inferenceConfig", {})]

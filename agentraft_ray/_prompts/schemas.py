@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from enum import Enum
 from typing import Any, TypedDict
 
 import msgspec
+import msgspec.inspect
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
+from agentraft_ray._values.enum_names import describe_members
 from agentraft_ray._values.json_schema import Schema, resolved
 from agentraft_ray.errors import InvalidConfig
 
@@ -29,8 +32,22 @@ _MAX_REFERENCES = 500  # Inlining references can multiply the size of a schema.
 _SCALARS = {"string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
 
 
-class _LocalTimes(GenerateJsonSchema):
-    """A generator that avoids the formats with which a server would force a UTC offset."""
+class _SchemaForModels(GenerateJsonSchema):
+    """A generator that names the members of enums, and lets no server force a UTC offset."""
+
+    def generate_inner(self, schema: Any) -> dict[str, Any]:
+        # In `enum_schema`, the class's docstring would later replace the description.
+        generated = super().generate_inner(schema)
+        if schema["type"] == "enum":
+            own = self.resolve_ref_schema(generated)
+            names = describe_members(schema["members"])
+            if names not in own.get("description", ""):
+                own.update(_with_description(own, names))
+        return generated
+
+    def literal_schema(self, schema: Any) -> dict[str, Any]:
+        names = describe_members(schema["expected"])
+        return _with_description(super().literal_schema(schema), names)
 
     def datetime_schema(self, schema: Any) -> dict[str, Any]:
         formats = {"aware": "date-time", "naive": "local-date-time"}
@@ -48,14 +65,43 @@ def schema_of(output: Any) -> Schema:
     if output is None:
         raise InvalidConfig("output must be a data type or a JSON Schema, got None. Text is str.")
     try:
-        return pydantic.TypeAdapter(output).json_schema(schema_generator=_LocalTimes)
+        return pydantic.TypeAdapter(output).json_schema(schema_generator=_SchemaForModels)
     except pydantic.PydanticUserError:  # pydantic supports neither Structs nor attrs classes.
         try:
-            return msgspec.json.schema(output)
+            return _msgspec_schema_of(output)
         except (TypeError, NameError) as error:
             raise InvalidConfig(
                 f"output must be a data type or a JSON Schema, got {output!r:.100}: {error}"
             ) from None
+
+
+def _msgspec_schema_of(output: Any) -> Schema:
+    schema = msgspec.json.schema(output)
+    definitions = schema.get("$defs", {})
+    for kind in set(_enums_in(msgspec.inspect.type_info(output), set())):
+        (own,) = msgspec.json.schema(kind)["$defs"].values()
+        for name, definition in definitions.items():
+            if definition == own:
+                definitions[name] = _with_description(own, describe_members(kind))
+    return schema
+
+
+def _enums_in(info: object, seen: set[int]) -> Iterator[type[Enum]]:
+    """Yield the enums within msgspec's description of a type, which may be recursive."""
+    if isinstance(info, msgspec.inspect.EnumType):
+        yield info.cls
+    elif isinstance(info, tuple):
+        for item in info:
+            yield from _enums_in(item, seen)
+    elif isinstance(info, msgspec.inspect.Type | msgspec.inspect.Field) and id(info) not in seen:
+        seen.add(id(info))
+        yield from _enums_in(msgspec.structs.astuple(info), seen)
+
+
+def _with_description(schema: Mapping[str, Any], text: str) -> dict[str, Any]:
+    """Return a schema with further text in its description."""
+    description = "\n".join(filter(None, [schema.get("description"), text]))
+    return {**schema, "description": description} if description else dict(schema)
 
 
 class RequestSchema:

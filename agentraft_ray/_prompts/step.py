@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import socket
 import sys
@@ -11,12 +10,19 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Se
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
+from agentraft_ray._prompts.candidates import CandidateSearch, chosen_reply
 from agentraft_ray._prompts.engines import SelfHostedModels
+from agentraft_ray._prompts.escapes import check_escapes
 from agentraft_ray._prompts.inputs import with_decoded_media
 from agentraft_ray._prompts.output import OutputFormat
-from agentraft_ray._prompts.retries import correction
+from agentraft_ray._prompts.retries import (
+    Resampling,
+    correction,
+    correction_by_reviewers,
+    resampling_for,
+)
 from agentraft_ray._prompts.servers import Servers
 from agentraft_ray._prompts.template import (
     check_attached,
@@ -25,9 +31,9 @@ from agentraft_ray._prompts.template import (
     render,
     render_system,
 )
+from agentraft_ray._prompts.whole_reply import whole_reply
 from agentraft_ray._providers import (
     PROVIDERS,
-    Completion,
     ProviderConfig,
     ProviderLimits,
     StopReason,
@@ -36,8 +42,8 @@ from agentraft_ray._providers import (
 )
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
-from agentraft_ray._providers.options import RequestOptions, thinking_budget
-from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
+from agentraft_ray._providers.options import RequestOptions
+from agentraft_ray._providers.output_limits import FIRST_TOKENS
 from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
@@ -66,7 +72,6 @@ _Parts = Sequence[str | File]
 
 _MAX_CONNECTIONS = 1_000  # The limit on the threads and connections of a Bedrock client.
 _MAX_PREPARED = 256
-_TOKENS_PER_TIMEOUT = 16_384
 
 
 class ModelUnavailable(AgentRaftError):
@@ -81,6 +86,7 @@ def llm(
     system: str = "",
     max_tokens: int | None = None,
     temperature: float | None = None,
+    candidates: int | None = None,
     options: Mapping[str, Any] | None = None,
     base_url: str | Mapping[str, str] | None = None,
     api_key: str | Mapping[str, str] | None = None,
@@ -122,9 +128,14 @@ def llm(
         max_tokens: The limit on the reply's tokens, including reasoning. By default, it starts at
             4,096, and a reply that is cut off is requested again with four times the limit, up to
             128,000 or the server's maximum. A reply that is still cut off fails without a retry.
+            Later requests start from the limit that the step's recent replies have needed.
             A reply that is cut off in a loop is rejected instead, and retried with the same limit.
             The reply of a ``vllm:`` model may fill the rest of its context.
-        temperature: The sampling temperature, for models that accept one.
+        temperature: The sampling temperature, for models that accept one. A retry that would repeat
+            a rejected request at temperature 0 is sent at temperature 1.
+        candidates: The number of samples in a retry, such as 8. The retry omits the hint of a
+            check, and returns the likeliest sample that has not been rejected. It needs one model
+            whose server supports ``n`` and ``logprobs``, and a step without a vote.
         options: Further fields of the provider's request, such as ``{"service_tier": "flex"}``, or
             a dict of such fields by ``provider:name`` or provider. They count for the step's
             version.
@@ -153,6 +164,8 @@ def llm(
     self_hosted = SelfHostedModels(engine)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
+    # Prompts with the same purpose have replies of similar length.
+    purpose = (system, prompt if isinstance(prompt, str) else getattr(prompt, "__qualname__", ""))
 
     def config_of(model: str | None) -> ProviderConfig:
         provider, name = split_model(str(model))
@@ -206,25 +219,27 @@ def llm(
 
     async def step(ctx: StepContext) -> Any:
         votes = isinstance(ctx.host, RunningStep) and ctx.host.votes
-        ask = _sender(
-            prepare, name := ctx.voter or default, ctx.voters, grows=max_tokens is None, votes=votes
-        )
+        name = ctx.voter or default
+        sender = _sender(prepare, name, ctx.voters, purpose, grows=max_tokens is None, votes=votes)
         parts = await _parts_of(prompt, ctx)
-        if hint := correction(ctx):
-            parts = [*parts, f"\n\n{hint}"]
-        text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
-        send = _with_files(ask, parts)
+        text = _text_of(parts)
         filled = render_system(system, prompt, ctx) if system else ""
         # The description of the output is no template.
         sent = filled + instructions.removeprefix(system)
+        read = partial(_data_in, form, filled + text, ctx)
+        retry = await search.for_retry(ctx, declared, sent, text, read)
+        parts = _followed_by(parts, correction_by_reviewers(ctx) if retry else correction(ctx))
+        text = _text_of(parts)
+        retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
+        send = _bound(sender.ask, parts, retry)
         with _untimed_model_waits(ctx):
             reply = await ctx.call(send, sent, text, name=name, kind="model")
-        data = form.parse(reply, filled + text)
+        data = read(reply)
         return data if output is str else _validated(data, declared, ctx)
 
     named = models if default is None else (default,)
-    for name in named:
-        config_of(name)
+    configs = [*map(config_of, named)]
+    search = CandidateSearch(candidates, configs[0] if default else None)
     settings = {
         "prompt": prompt,
         "instructions": instructions,
@@ -232,6 +247,7 @@ def llm(
         "model": default,
         "options": json.dumps(own_options.entries, sort_keys=True) if options else None,
         "temperature": temperature,
+        **({"candidates": candidates} if candidates else {}),
         "servers": servers.addresses(),
         "region": region,
         "weights": [it.version for it in self_hosted.among([default or ""]).values()] or None,
@@ -239,10 +255,9 @@ def llm(
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)
-    template, function = (prompt, None) if isinstance(prompt, str) else (None, prompt)
     declared = Prompt(
-        template=template,
-        function=function,
+        template=prompt if isinstance(prompt, str) else None,
+        function=None if isinstance(prompt, str) else prompt,
         system=system,
         output=output,
         models=named,
@@ -295,16 +310,37 @@ def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
     return value
 
 
+def _data_in(form: OutputFormat, prompt: str, ctx: StepContext, reply: str) -> Any:
+    """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
+    data = form.parse(reply, prompt)
+    check_escapes(data, prompt, ctx)
+    return data
+
+
+def _followed_by(parts: _Parts, hint: str | None) -> _Parts:
+    return [*parts, f"\n\n{hint}"] if hint else parts
+
+
+def _text_of(parts: _Parts) -> str:
+    return "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
+
+
+class _Sender(NamedTuple):
+    config: ProviderConfig
+    ask: Callable[..., Awaitable[str]]
+
+
 @lru_cache(maxsize=_MAX_PREPARED)
 def _sender(
     prepare: Callable[..., ProviderConfig],
     name: str | None,
     stages: Hashable,
+    purpose: Hashable,
     *,
     grows: bool,
     votes: bool,
-) -> Callable[..., Awaitable[str]]:
-    """Return the function that sends a step's prompts to one model.
+) -> _Sender:
+    """Return the function that sends a step's prompts to one model, and its settings.
 
     The cache is outside the step, because a cluster receives the step in pickled form.
     """
@@ -312,25 +348,29 @@ def _sender(
     at_url = cache(lambda url: replace(config, base_url=url))
 
     @lasting
-    async def ask(system: str, prompt: str | _Parts) -> str:
+    async def ask(system: str, prompt: str | _Parts, retry: Resampling | None = None) -> str:
         target = at_url(config.base_url or base_url_in(config.provider, os.environ))
+        if retry is not None:
+            target = retry.applied_to(target)
+        reply = partial(_reply, target, system, purpose=purpose, retry=retry)
         if isinstance(prompt, str):
-            return await _reply(target, system, prompt, grows=grows, votes=votes)
+            return await reply(prompt, grows=grows, votes=votes)
         async with loop_connections().files[target.traits_key].loaded(target, prompt) as content:
-            return await _reply(target, system, content, grows=grows, votes=votes)
+            return await reply(content, grows=grows, votes=votes)
 
-    return ask
+    return _Sender(config, ask)
 
 
-def _with_files(
-    send: Callable[..., Awaitable[str]], parts: _Parts
+def _bound(
+    send: Callable[..., Awaitable[str]], parts: _Parts, retry: Resampling | None
 ) -> Callable[..., Awaitable[str]]:
-    """Return a function that sends `parts`, whose files are recorded only as digests."""
-    if not any(isinstance(part, File) for part in parts):
+    """Return a function of the recorded texts, in which files appear only as digests."""
+    has_files = any(isinstance(part, File) for part in parts)
+    if not has_files and retry is None:
         return send
 
-    async def ask(system: str, prompt: str) -> str:  # noqa: ARG001 - identifies the call
-        return await send(system, parts)
+    async def ask(system: str, prompt: str) -> str:
+        return await send(system, parts if has_files else prompt, retry)
 
     return ask
 
@@ -354,7 +394,14 @@ async def _parts_of(prompt: str | PromptFunction, ctx: StepContext) -> _Parts:
 
 
 async def _reply(
-    config: ProviderConfig, system: str, prompt: Content, *, grows: bool, votes: bool
+    config: ProviderConfig,
+    system: str,
+    prompt: Content,
+    *,
+    purpose: Hashable,
+    retry: Resampling | None,
+    grows: bool,
+    votes: bool,
 ) -> str:
     """Return the text of a complete reply, or raise OutputRejected.
 
@@ -369,16 +416,20 @@ async def _reply(
             f"{problem}"
         )
     try:
-        reply = await (_generate_whole if grows else generate)(config, system, prompt)
+        if grows:
+            reply = await whole_reply(config, system, prompt, purpose)
+        else:
+            reply = await generate(config, system, prompt)
     except Exception as error:
         if votes or model_fault(error) is not FaultKind.BAD_REQUEST:
             raise
+        advice = " With candidates=, the server must accept n and logprobs." * (config.samples > 1)
         raise NonRetryableError(
-            f"the request was rejected in every format: {brief(error)}"
+            f"the request was rejected in every format: {brief(error)}{advice}"
         ) from None
     text = reply.answer_text
     if reply.stop is StopReason.COMPLETE:
-        return text
+        return chosen_reply(reply, config, retry) if retry and retry.samples > 1 else text
     if reply.is_looping:
         raise IncompleteResponse(
             f"The reply of {config.model!r} repeated itself in a loop until it was cut off. "
@@ -400,34 +451,3 @@ async def _reply(
         raise NonRetryableError(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
     assert reply.response is not None
     raise replace(reply.response, text=text).failure(config.model)
-
-
-async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) -> Completion:
-    """Repeat a request with higher output limits while its reply is cut off."""
-    limit = OutputLimit(config.max_tokens + thinking_budget(config.options))
-    reply = None
-    while True:
-        try:
-            reply = await generate(_with_limit(config, limit.tokens), system, prompt)
-        except Exception as error:
-            if model_fault(error) not in (FaultKind.BAD_REQUEST, FaultKind.TOO_LONG):
-                raise
-            if limit.shrink(str(error)):
-                continue
-            if reply is None:
-                raise
-            return reply
-        if (
-            reply.stop is not StopReason.TRUNCATED
-            or reply.is_looping
-            or not limit.grow(reply.tokens_in)
-        ):
-            return reply
-
-
-def _with_limit(config: ProviderConfig, tokens: int) -> ProviderConfig:
-    if tokens == config.max_tokens:
-        return config
-    timeout_s = config.limits.call_timeout_s * math.ceil(tokens / _TOKENS_PER_TIMEOUT)
-    limits = replace(config.limits, call_timeout_s=timeout_s)
-    return replace(config, max_tokens=tokens, limits=limits)

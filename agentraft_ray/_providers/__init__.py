@@ -82,6 +82,7 @@ __all__ = [
     "find",
     "generate",
     "output_limit",
+    "ran_out_thinking",
     "secrets_of",
     "without_secrets",
 ]
@@ -186,11 +187,22 @@ async def call(
 
 
 def output_limit(config: ProviderConfig) -> int:
-    """Return the output token limit for the next request.
-
-    The limit grows after a model has run out of tokens while reasoning.
-    """
+    """Return the output token limit for the next request, including any tokens for reasoning."""
     return config.output_token_limit(_traits(current_verdict_scope().connections, config))
+
+
+def ran_out_thinking(config: ProviderConfig, reply: Completion) -> bool:
+    """Return whether a reply was cut off at its output limit because the model has reasoned."""
+    if reply.stop is not StopReason.TRUNCATED or reply.is_looping:
+        return False
+    # Some gateways remove the reasoning from the reply.
+    is_hidden = config.is_third_party and not reply.text and reply.verdict is None
+    return (
+        reply.has_thinking
+        or reply.tokens_reasoning > 0
+        or is_hidden
+        or without_reasoning(reply.text) != reply.text
+    )
 
 
 def without_secrets(text: str, config: ProviderConfig) -> str:
@@ -236,16 +248,7 @@ async def _send(
             "Increase its context size."
         )
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
-    if answer.is_looping:
-        return answer
-    # Some gateways remove the reasoning from the reply.
-    is_hidden = config.is_third_party and not answer.text and answer.verdict is None
-    if config.reply == VERDICT and (
-        answer.has_thinking
-        or answer.tokens_reasoning
-        or is_hidden
-        or without_reasoning(answer.text) != answer.text
-    ):
+    if config.reply == VERDICT and ran_out_thinking(config, answer):
         connections.traits[config.traits_key] = _traits(connections, config)._replace(
             ran_out_thinking=True
         )

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
-from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._providers.models import ModelTraits, Thinking
 from agentraft_ray._providers.output_limits import ends_in_loop
 from agentraft_ray._providers.registry import PROVIDERS, secrets_of
 from agentraft_ray._providers.responses import (
@@ -23,6 +23,7 @@ from agentraft_ray._providers.responses import (
     Wire,
     interpret,
 )
+from agentraft_ray._providers.samples import SampledReply, samples_in
 from agentraft_ray._util.model_errors import SHARED_CONTEXT_FULL
 from agentraft_ray._util.outages import http_response_of, model_fault, outage_of, requested_delay_s
 from agentraft_ray._util.tracebacks import brief
@@ -122,6 +123,7 @@ class ProviderConfig:
     reply: ReplyFormat = field(default_factory=lambda: VERDICT)
     options_json: str = field(default="{}", repr=False)
     client: ChatClient | None = field(default=None, repr=False)
+    samples: int = 1  # The number of replies. Only OpenAI's format supports several.
 
     @cached_property
     def options(self) -> Any:
@@ -201,7 +203,7 @@ class ProviderConfig:
         if self.is_probe:
             return _PROBE_TOKENS
         return self.max_tokens + (
-            self.limits.thinking_tokens if traits.needs_thinking_tokens else 0
+            self.limits.thinking_tokens if traits.thinking is Thinking.LEAST else 0
         )
 
 
@@ -224,6 +226,7 @@ class Completion:
         has_thinking: Whether the reply contained reasoning.
         fingerprint: OpenAI's ``system_fingerprint``, which identifies the server software.
         response: The interpreted response, if a built-in client received it.
+        samples: All replies, if there are several. `stop` is COMPLETE if any of them is complete.
     """
 
     text: str
@@ -241,6 +244,7 @@ class Completion:
     has_thinking: bool = False
     fingerprint: str = ""
     response: ModelResponse | None = field(default=None, compare=False, repr=False)
+    samples: tuple[SampledReply, ...] = field(default=(), repr=False)
 
     @property
     def answer_text(self) -> str:
@@ -261,11 +265,12 @@ def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
     usage = response.usage or ModelUsage("", "", 0, 0)
     calls = [call.given for call in response.tool_calls]
     is_one_call = len(calls) == 1 and not response.text.strip() and isinstance(calls[0], dict)
+    samples = samples_in(body) if wire == "openai_chat" else ()
     return Completion(
         text="" if is_one_call else response.text + "".join(map(json.dumps, calls)),
         tokens_in=usage.input_tokens,
         tokens_out=usage.output_tokens,
-        stop=response.stop,
+        stop=StopReason.COMPLETE if any(it.is_complete for it in samples) else response.stop,
         verdict=calls[0] if is_one_call else None,
         tokens_cached=usage.cache_read_tokens,
         tokens_reasoning=usage.reasoning_tokens,
@@ -276,6 +281,7 @@ def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
         has_thinking=response.has_thinking,
         fingerprint=body.get("system_fingerprint") or "",
         response=response,
+        samples=samples,
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 from agentraft_ray._providers.attachments import FileLoader
 from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
 from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._providers.output_limits import RecentLimits
 from agentraft_ray._providers.prompt_cache import RecentStarts
 from agentraft_ray._util.outages import CREDENTIAL_FAULTS, model_fault
 from agentraft_ray._util.running_step import assigned
@@ -60,6 +61,7 @@ class ProviderConnections:
         self.endpoints: dict[str, Endpoint] = {}
         # The request options by endpoint, without those that its server has rejected.
         self.traits: dict[str, ModelTraits] = {}
+        self.output_limits = RecentLimits()
         self.files = defaultdict[str, FileLoader](FileLoader)  # by `traits_key`
         self.starts = RecentStarts()
         self._guard = guard

@@ -40,8 +40,19 @@ def _size(value: object, depth: int) -> int:
     return 0
 
 
+def samples_of(body: Json) -> int:
+    """Return the number of replies that a request demands."""
+    settings = body.get("generationConfig")
+    count = settings.get("candidateCount") if isinstance(settings, Mapping) else body.get("n")
+    return max(1, count) if isinstance(count, int) else 1
+
+
 def output_tokens_of(body: Json) -> int:
-    """Return the output limit of a request, or a typical length if it has none."""
+    """Return the output limit of all replies to a request, or a typical length without a limit."""
+    return samples_of(body) * _limit_of(body)
+
+
+def _limit_of(body: Json) -> int:
     for settings in (body, body.get("inferenceConfig"), body.get("generationConfig")):
         for key in _OUTPUT_LIMITS:
             if isinstance(settings, Mapping) and isinstance(limit := settings.get(key), int):
@@ -51,4 +62,4 @@ def output_tokens_of(body: Json) -> int:
 
 def lost_output_tokens(body: Json) -> int:
     """Return the output tokens to charge for a request whose response was lost."""
-    return min(output_tokens_of(body), _MAX_LOST_OUTPUT_TOKENS)
+    return samples_of(body) * min(_limit_of(body), _MAX_LOST_OUTPUT_TOKENS)

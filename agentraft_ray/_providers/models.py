@@ -73,6 +73,7 @@ class ModelTraits(NamedTuple):
         string_formats: Whether to send a schema with the keyword ``format``.
         accepts_marks: Whether the model accepts marks for its prompt cache.
         marks: The marks of one request. They are never remembered for the model.
+        top_k: Whether a compatible server may accept ``top_k``.
     """
 
     mechanism: Mechanism
@@ -85,11 +86,7 @@ class ModelTraits(NamedTuple):
     string_formats: bool = False
     accepts_marks: bool = False
     marks: tuple[CacheMark, ...] = ()
-
-    @property
-    def needs_thinking_tokens(self) -> bool:
-        """Whether the output limit must include tokens for thinking."""
-        return self.thinking is Thinking.LEAST or self.ran_out_thinking
+    top_k: bool = True
 
 
 class FileLimits(NamedTuple):
@@ -127,6 +124,8 @@ def adapted(api: str, traits: ModelTraits, message: str) -> ModelTraits | None:
     is_marked = bool(traits.marks) or (traits.accepts_marks and api == "openai_chat")
     if is_marked and "cach" in message.lower():
         return without_marks(traits)
+    if traits.top_k and "top_k" in message:
+        return traits._replace(top_k=False)
     if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
     if api == "openai_chat" and (

@@ -13,6 +13,7 @@ from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.prompt_cache import marked_blocks
+from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
@@ -21,6 +22,7 @@ __all__ = ["OpenAIClient", "chat_request", "open_client"]
 
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
 _MARK = {"prompt_cache_breakpoint": {"mode": "explicit"}}
+_SAMPLED_TOKENS = 40  # At a high temperature, the unlikely tokens would spoil most samples.
 
 
 async def open_client(config: ProviderConfig) -> OpenAIClient:
@@ -70,6 +72,11 @@ def chat_request(
         options["chat_template_kwargs"] = {"enable_thinking": False}
     if traits.temperature and config.temperature is not None:
         options["temperature"] = config.temperature
+    if config.samples > 1 and not config.is_probe:
+        options["n"] = config.samples
+        options["logprobs"] = True
+        if traits.top_k and (config.is_third_party or config.provider == VLLM):
+            options["top_k"] = _SAMPLED_TOKENS
     if traits.accepts_marks:  # The default mode charges for writing every whole prompt.
         options["prompt_cache_options"] = {"mode": "explicit"}
     instructions = marked_blocks(system, traits.marks, _part, _MARK, is_system=True)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections import deque
+from collections.abc import Hashable
 from dataclasses import dataclass
 
 FIRST_TOKENS = 4_096
 _MAX_TOKENS = 128_000
 _MIN_TOKENS = 256
 _GROWTH = 4
+_RECENT_REPLIES = 16
+_MAX_REMEMBERED = 1_024
 _MIN_LOOP_CHARS = 200
 _LATE_LOOP_CHARS = 2_000
 _CUT_CHARS = 16  # The cut may split a character, and a server may close the reply's brackets.
@@ -38,6 +42,32 @@ def ends_in_loop(text: str) -> bool:
         if len(tail) >= _MIN_LOOP_CHARS and (is_periodic or tail.isspace()):
             return True
     return False
+
+
+class RecentLimits:
+    """The limits that the recent replies of each step or judge have needed.
+
+    A reply that is cut off is paid for in vain, and a high limit reserves more of a budget. A key
+    is kept only while one of its recent replies has needed more than the default.
+    """
+
+    def __init__(self) -> None:
+        self._needed: dict[Hashable, deque[int]] = {}
+
+    def first(self, key: Hashable, default: int) -> int:
+        """Return the limit with which the next request starts."""
+        return max([default, *self._needed.get(key, ())])
+
+    def note(self, key: Hashable, default: int, limit: int, used: int) -> None:
+        """Record that a reply has fitted into `limit` with `used` tokens, which is 0 if unknown."""
+        while used and limit > default and used <= (lower := max(default, limit // _GROWTH)):
+            limit = lower
+        needed = self._needed.pop(key, None) or deque(maxlen=_RECENT_REPLIES)
+        needed.append(limit)
+        if max(needed) > default:
+            self._needed[key] = needed
+        if len(self._needed) > _MAX_REMEMBERED:
+            del self._needed[next(iter(self._needed))]
 
 
 @dataclass

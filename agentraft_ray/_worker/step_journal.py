@@ -18,6 +18,7 @@ from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
     ActionKey,
     CallDetails,
+    CallRecorded,
     ChildInfo,
     GuardCheck,
     GuardVerdict,
@@ -159,6 +160,19 @@ class StepJournal:
         self._tool_calls: dict[tuple[Scope, DeclaredEffect], EffectToolCall] = {}
         self._count = 0
         self._clarifications = dict(replay.clarifications)
+        self._records: dict[int, CallRecorded] = {}
+
+    async def records_at(self, positions: Sequence[int]) -> list[CallRecorded]:
+        """Return the records of the calls at these positions of the log."""
+
+        async def read() -> None:
+            for position in positions:
+                if position not in self._records:
+                    self._records[position] = await self.execution.read(position)
+
+        if positions:
+            await self.host.run(read())
+        return [self._records[position] for position in positions]
 
     # --- the operations of `StepContext` ---
 

@@ -80,6 +80,9 @@ class BatchReport:
             None without known answers. A row is unmeasured if verification changed or stopped an
             earlier step, or blocked a call.
         with_verification: The outcomes of the same rows as shipped, including human decisions.
+        retried: The part of `with_verification` that passed only after a retry, a later stage or
+            a rollback, or None if no such row has a known answer. A longer search gets more wrong
+            results past a weak check.
     """
 
     rows: int
@@ -92,6 +95,7 @@ class BatchReport:
     extra_cost: CostView
     without_verification: AnswerCounts | None
     with_verification: AnswerCounts | None
+    retried: AnswerCounts | None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as plain data for JSON."""
@@ -121,9 +125,10 @@ class BatchReport:
         if before is None or after is None:
             yield "  Wrong results: unmeasured (no known answers)"
         else:
-            yield from _table(
-                "Known answers:", {"without verification": before, "with verification": after}
-            )
+            rows = {"without verification": before, "with verification": after}
+            if self.retried is not None:
+                rows["  of these, retried"] = self.retried
+            yield from _table("Known answers:", rows)
             if before.unmeasured > after.unmeasured:
                 span = f"{before.wrong:,} to {before.wrong + before.unmeasured:,}"
                 yield f"  Without verification, {span} rows would be wrong. A row is unmeasured"
@@ -140,10 +145,16 @@ def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterato
         yield f"  {name:<{width}}" + "".join(f"{count:>11,}" for count in astuple(row))
 
 
+def _is_retried(entry: Entry) -> bool:
+    """Return whether a row has passed after a further attempt. Outvoting a voter needs none."""
+    is_repeated = entry.outcome in ("corrected", "passed_on_retry")
+    return is_repeated and not entry.accepted.endswith(": vote")
+
+
 async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
     outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
-    repaired, before, after = (Counter[str]() for _ in range(3))
+    repaired, before, after, retried = (Counter[str]() for _ in range(4))
     cost = NOTHING
     extra = NOTHING
     blocked = 0
@@ -163,6 +174,8 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
             first, last = entry.grades or ("unmeasured", "unmeasured")
             before[first] += 1
             after[last] += 1
+            if _is_retried(entry):
+                retried[last] += 1
     return BatchReport(
         rows=sum(outcomes.values()),
         outcomes=outcomes,
@@ -174,4 +187,5 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         extra_cost=extra.cost().view(),
         without_verification=AnswerCounts(**before) if before else None,
         with_verification=AnswerCounts(**after) if after else None,
+        retried=AnswerCounts(**retried) if retried else None,
     )

@@ -13,7 +13,12 @@ from agentraft_ray.pipeline._context import StepContext
 if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings
 
-__all__ = ["Prompt", "PromptFunction", "PromptText", "prompt_in"]
+__all__ = ["CANDIDATES_IN_VOTE", "Prompt", "PromptFunction", "PromptText", "prompt_in"]
+
+CANDIDATES_IN_VOTE = (
+    "candidates= must not be combined with a Vote or a list of models, because a vote draws its "
+    "own samples. Pass one model and max_retries=, or remove candidates=."
+)
 
 _Parts = str | Sequence[str | File]
 PromptFunction = Callable[[StepContext], _Parts | Awaitable[_Parts]]

@@ -20,7 +20,7 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import Child, VerifierLike
-from agentraft_ray.pipeline._prompt import Prompt, PromptText, prompt_in
+from agentraft_ray.pipeline._prompt import CANDIDATES_IN_VOTE, Prompt, PromptText, prompt_in
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -307,6 +307,8 @@ class Step:
         self.children = tuple(self.children)
 
     def _check_voters(self, prompt: Prompt) -> None:
+        if self.vote and "candidates" in prompt.settings:
+            raise InvalidPipeline(f"step {self.name!r}: {CANDIDATES_IN_VOTE}")
         if self.vote and self.vote.bound:  # The certified policy may omit some voters.
             prompt.check_voters(self.vote.voters)
         prompt.check_voters(self.vote.stages if self.vote else ())

@@ -11,7 +11,7 @@ import pytest
 from agentraft_ray import Budget, LLMVerifier, RulesVerifier, RunResult, Step, Task, Vote, llm, wrap
 from agentraft_ray._providers.estimates import output_tokens_of
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 
 
 async def run(
@@ -46,6 +46,52 @@ async def test_limit_grows_without_a_retry_and_is_paid(server: ModelServer) -> N
     assert limits(server) == [4_096, 16_384, 65_536, 128_000]
     assert len({request.user for request in server.requests}) == 1
     assert result.cost.tokens == 400 + 4_096 + 16_384 + 65_536 + 100_000
+
+
+async def run_rows(step: Step, texts: list[str], verifier: Any = None) -> None:
+    async with wrap(step, verifier=verifier or RulesVerifier(), store="memory") as coordinator:
+        for text in texts:
+            assert (await coordinator.run(Task(text))).success
+
+
+def lister(server: ModelServer, prompt: str = "{goal}") -> Step:
+    url = server.base_url("openai")
+    return Step("read", llm(prompt, model="openai:a", output=list[int], base_url=url))
+
+
+async def test_limit_follows_the_recent_replies(server: ModelServer) -> None:
+    server.script = lambda it: needing(int(it.user))(it)
+    await run_rows(lister(server), ["20000", "10", "20000", *["6000"] * 17, *["10"] * 17])
+    assert limits(server) == [4_096, 16_384, *[65_536] * 19, *[16_384] * 17, 4_096]
+
+
+async def test_each_prompt_has_its_own_limit(server: ModelServer) -> None:
+    server.script = lambda it: needing(6_000 if "all" in it.user else 10)(it)
+    for prompt in ("List all: {goal}", "List one: {goal}", "List all: {goal}"):
+        await run_rows(lister(server, prompt), ["amounts"])
+    assert limits(server) == [4_096, 16_384, 4_096, 16_384]
+
+
+async def test_remembered_limit_yields_to_a_long_prompt(server: ModelServer) -> None:
+    too_long = "This model's maximum context length is 32768 tokens."
+    scripts = {"short": needing(6_000), "long": needing(10, maximum=5_000, message=too_long)}
+    server.script = lambda it: scripts[it.user](it)
+    await run_rows(lister(server), ["short", "long", "short"])
+    assert limits(server) == [4_096, 16_384, 16_384, 4_096, 16_384]
+
+
+async def test_judges_limit_follows_its_recent_replies(server: ModelServer) -> None:
+    def judge(request: Any) -> Reply:
+        needed = 900 if "puzzle" in request.user else 50
+        if (limit := output_tokens_of(request.body)) < needed:
+            return Reply(text="", stop="length", tokens=(100, limit), tokens_reasoning=limit)
+        return Reply(verdict=PASS, tokens=(100, needed))
+
+    server.script = judge
+    verifier = LLMVerifier(model="openai:a", base_url=server.base_url("openai"))
+    goals = [f"Solve {kind} {n}" for n, kind in enumerate(["puzzle"] * 2 + ["sum"] * 17)]
+    await run_rows(Step("solve", lambda ctx: "42"), goals, verifier)
+    assert limits(server) == [400, *[2_400] * 18, 400]
 
 
 COUNTING = ", ".join(map(str, range(2_000)))

@@ -15,7 +15,12 @@ from agentraft_ray._protocol.messages import Quote
 from agentraft_ray._providers.callers import (
     is_incomplete_allowed,
 )
-from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
+from agentraft_ray._providers.estimates import (
+    lost_output_tokens,
+    output_tokens_of,
+    samples_of,
+    tokens_in,
+)
 from agentraft_ray._providers.hooks.errors import is_hidden
 from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
@@ -311,6 +316,7 @@ class _Permit:
 
     def _output_tokens(self, response: ModelResponse | None) -> int:
         seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
+        seen *= samples_of(self._body)  # The response has the text of only the first reply.
         if response is not None and response.is_complete:
             return seen
         return max(seen, lost_output_tokens(self._body))

@@ -14,18 +14,9 @@ from agentraft_ray.agents._results import shown_part
 _MAX_RECEIPT_CHARS = 2_000
 
 
-async def read_records(journal: StepJournal, positions: Sequence[int]) -> list[CallRecorded]:
-    """Return the records of calls at these positions of the log."""
-
-    async def read() -> list[CallRecorded]:
-        return [await journal.execution.read(position) for position in positions]
-
-    return await journal.host.run(read())
-
-
 async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
     """Return the first model call of each conversation behind the step's latest rejection."""
-    records = await read_records(journal, journal.replay.rejected_calls)
+    records = await journal.records_at(journal.replay.rejected_calls)
     return [record for record in records if record.arguments.startswith(OPENING)]
 
 

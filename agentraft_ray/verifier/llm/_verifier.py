@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from enum import Enum
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -30,11 +31,12 @@ from agentraft_ray._providers import (
     complete,
     find,
     output_limit,
+    ran_out_thinking,
     without_secrets,
 )
 from agentraft_ray._providers.attachments import Content, attached_tokens, joined, text_in
 from agentraft_ray._providers.base import fault_of
-from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
@@ -48,7 +50,8 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import files_in, render, texts_in, windows
+from agentraft_ray._values.content import files_in, leaves, render, texts_in, windows
+from agentraft_ray._values.enum_names import describe_members
 from agentraft_ray._values.file import File
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import (
@@ -445,7 +448,7 @@ class LLMVerifier(ThresholdVerifier):
 
     def _prepare(self, request: VerifyInput) -> tuple[JudgeSources, list[str]]:
         """Return the sources and the output's windows. This may read files and the store."""
-        text = render(request.output)
+        text = render(request.output) + _member_names_in(request)
         size, overlap = self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
@@ -468,15 +471,7 @@ class LLMVerifier(ThresholdVerifier):
             return reply
 
         try:
-            limit = self._output_limit(config)
-            reply = await self._request(config, self._system, user, deadline, spending)
-            if (
-                isinstance(reply, Completion)
-                and reply.stop is StopReason.TRUNCATED
-                and self._output_limit(config) > limit
-            ):
-                # Retry with the higher limit, which includes reasoning tokens.
-                reply = await self._request(config, self._system, user, deadline, spending)
+            reply = await self._request_whole(user, deadline, spending)
             if (
                 isinstance(reply, Completion)
                 and reply.stop is not StopReason.TOO_LONG
@@ -488,6 +483,30 @@ class LLMVerifier(ThresholdVerifier):
         if isinstance(reply, VerifierFault):
             return msgspec.structs.replace(reply, message=without_secrets(reply.message, config))
         return self._read(reply) if isinstance(reply, Completion) else parse_reply(reply)
+
+    async def _request_whole(self, user: Content, deadline: float, spending: Spending) -> object:
+        """Request a verdict, with tokens for reasoning if this or a recent reply needs them."""
+        config = self._config
+        if self._complete_fn is not None:
+            return await self._request(config, self._system, user, deadline, spending)
+        recent = current_verdict_scope().connections.output_limits
+        key = (config.traits_key, self._system)
+        default = config.max_tokens
+        highest = default + config.limits.thinking_tokens
+        if recent.first(key, default) > default and output_limit(config) < highest:
+            config = replace(config, max_tokens=highest)
+        reply = await self._request(config, self._system, user, deadline, spending)
+        is_repeated = (
+            isinstance(reply, Completion)
+            and ran_out_thinking(config, reply)
+            and output_limit(config) < highest
+        )
+        if is_repeated:
+            config = replace(config, max_tokens=highest)
+            reply = await self._request(config, self._system, user, deadline, spending)
+        if isinstance(reply, Completion):
+            recent.note(key, default, config.max_tokens, 0 if is_repeated else reply.tokens_out)
+        return reply
 
     async def _request(
         self,
@@ -695,4 +714,17 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
         None
         if found is None
         else LLMVerifier(provider=found.provider, model=found.model, region=found.region)
+    )
+
+
+def _member_names_in(request: VerifyInput) -> str:
+    """Return a line for each enum in the output whose members the step's prompt does not name."""
+    values = (leaf for _, leaf in leaves(request.output, keys=True))
+    kinds = dict.fromkeys(type(value) for value in values if isinstance(value, Enum))
+    prompts = "".join(it.system for it in request.step.prompt_texts) if kinds else ""
+    names = {kind: describe_members(kind) for kind in kinds}
+    return "".join(
+        f"\n(The values of {kind.__name__} mean: {text})"
+        for kind, text in names.items()
+        if json.dumps(text, ensure_ascii=False)[1:-1] not in prompts
     )
