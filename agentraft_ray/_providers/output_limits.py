@@ -56,7 +56,7 @@ class RecentLimits:
 
     def first(self, key: Hashable, default: int) -> int:
         """Return the limit with which the next request starts."""
-        return max([default, *self._needed.get(key, ())])
+        return max(self._needed[key]) if key in self._needed else default
 
     def note(self, key: Hashable, default: int, limit: int, used: int) -> None:
         """Record that a reply has fitted into `limit` with `used` tokens, which is 0 if unknown."""

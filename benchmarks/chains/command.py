@@ -11,7 +11,7 @@ import click
 from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer
 from benchmarks.chains.replies import Replies, cached_replies
-from benchmarks.chains.statements import Figure, Statement, load, pipeline
+from benchmarks.chains.statements import LENGTHS, Figure, Statement, load, pipeline
 from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
@@ -20,6 +20,8 @@ from benchmarks.harness.terminal import table
 from examples.local_model import LARGE, SMALL
 
 _MAX_RUNS = 32  # The runs share their event loop with the proxy, whose requests can time out.
+_CANDIDATES = 8
+_USUAL_POLICIES = ("unverified", "checks only", "resampling", "specific hint")
 # The model of each attempt at a line.
 _POLICIES = {
     "unverified": ["small"],
@@ -27,6 +29,7 @@ _POLICIES = {
     "resampling": ["small", "resampled"],
     "specific hint": ["small", "small"],
     "escalation": ["small", "large"],
+    "candidates": ["small"],
 }
 
 
@@ -40,12 +43,29 @@ _POLICIES = {
 @click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
 @click.option("--larger-model", help=f"Also measure escalation to this model, such as {LARGE}.")
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
+@click.option(
+    "--policy",
+    "chosen",
+    type=click.Choice([*_USUAL_POLICIES, "candidates"]),
+    multiple=True,
+    default=_USUAL_POLICIES,
+    help="A policy to measure. Repeat it for several.",
+)
+@click.option("--lines", type=click.Choice([*LENGTHS]), help="Use only statements of this length.")
 def main(
-    data: Path | None, statements: int | None, model: str, larger_model: str | None, cache: Path
+    *,
+    data: Path | None,
+    statements: int | None,
+    model: str,
+    larger_model: str | None,
+    cache: Path,
+    chosen: tuple[str, ...],
+    lines: str | None,
 ) -> Results:
     """Count the right, silently wrong and stopped runs of a real model, by length of the chain."""
     groups = load(data or default_folder("statements"), statements)
-    policies = [name for name, models in _POLICIES.items() if larger_model or "large" not in models]
+    groups = {lines: groups[lines]} if lines else groups
+    policies = [*chosen, "escalation"] if larger_model else [*chosen]
     runs, calls = {}, {}
     with (
         cached_replies(model, larger_model or model, [Figure], cache) as replies,
@@ -77,6 +97,7 @@ async def _measure(
             _POLICIES[policy],
             server.base_url("openai"),
             is_verified=policy != "unverified",
+            candidates=_CANDIDATES if policy == "candidates" else None,
         )
         async with slots, wrap(chain, store="memory", on_undecided="fail") as coordinator:
             result = await coordinator.run(statement.task())

@@ -8,13 +8,15 @@ import hashlib
 import json
 import logging
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 from agentraft_ray._prompts.output import OutputFormat
-from agentraft_ray._providers import ProviderConfig, ProviderLimits, generate
+from agentraft_ray._providers import Completion, ProviderConfig, ProviderLimits, generate
+from agentraft_ray._providers.samples import SampledReply
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from benchmarks.chains.statements import TIMEOUT_S
@@ -40,7 +42,8 @@ class Replies:
         self._models = {"small": small, "resampled": small, "large": large}
         self._cache = cache
         lines = cache.read_text().splitlines() if cache.exists() else []
-        self._known: dict[str, str] = dict(map(json.loads, lines))
+        self._known: dict[str, Any] = dict(map(json.loads, lines))
+        self._draws = Counter[tuple[str, str]]()
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._address = functools.cache(lambda model: servers.enter_context(serving(model)))
 
@@ -49,18 +52,27 @@ class Replies:
         model, temperature = self._models[request.body["model"]], 0
         if request.body["model"] == "resampled":
             prompt, temperature = prompt.partition(f"\n\n{REJECTION_NOTICE}")[0], 1
-        key = hashlib.sha256(json.dumps([model, system, prompt, temperature]).encode()).hexdigest()
+        identity = [model, system, prompt, temperature]
+        if (samples := request.body.get("n", 1)) > 1:  # Each retry draws new samples.
+            temperature = request.body["temperature"]
+            self._draws[system, prompt] += 1
+            identity += [temperature, samples, self._draws[system, prompt]]
+        key = hashlib.sha256(json.dumps(identity).encode()).hexdigest()
         async with self._locks[key]:
             if key not in self._known and not self.errors:
                 try:
-                    self._known[key] = await self._generate(model, system, prompt, temperature)
+                    reply = await self._generate(model, system, prompt, temperature, samples)
+                    self._known[key] = [*map(_choice_of, reply.samples)] or reply.answer_text
                     with self._cache.open("a") as file:
                         print(json.dumps([key, self._known[key]]), file=file)
                 except Exception as error:  # noqa: BLE001 - raised after the runs have ended
                     self.errors.append(error)
-        return Reply(text=self._known.get(key, "unavailable"))
+        known = self._known.get(key, "unavailable")
+        return Reply(text=known) if isinstance(known, str) else Reply(fields={"choices": known})
 
-    async def _generate(self, model: str, system: str, prompt: str, temperature: float) -> str:
+    async def _generate(
+        self, model: str, system: str, prompt: str, temperature: float, samples: int
+    ) -> Completion:
         voter, _, url = self._address(model).partition("@http")
         provider, _, name = voter.partition(":")
         config = ProviderConfig(
@@ -72,9 +84,18 @@ class Replies:
             max_tokens=4096,
             limits=ProviderLimits(call_timeout_s=TIMEOUT_S),
             reply=next(it.request for it in self._formats if system.endswith(it.instructions)),
+            samples=samples,
         )
-        reply = await generate(config, system, prompt)
-        return reply.text if reply.verdict is None else json.dumps(reply.verdict)
+        return await generate(config, system, prompt)
+
+
+def _choice_of(sample: SampledReply) -> dict[str, Any]:
+    tokens = [] if sample.logprob is None else [{"token": sample.text, "logprob": sample.logprob}]
+    return {
+        "message": {"content": sample.text},
+        "finish_reason": "stop" if sample.is_complete else "length",
+        "logprobs": {"content": tokens},
+    }
 
 
 @contextmanager

@@ -68,8 +68,19 @@ def amount(text: str) -> float | None:
     return float(found[2]) * (-1 if found[1] else 1) if found else None
 
 
-def pipeline(length: int, models: Sequence[str], url: str, *, is_verified: bool) -> Pipeline:
-    """Return a chain that reads each line with the first of `models` whose reply passes."""
+def pipeline(
+    length: int,
+    models: Sequence[str],
+    url: str,
+    *,
+    is_verified: bool,
+    candidates: int | None = None,
+) -> Pipeline:
+    """Return a chain that reads each line with the first of `models` whose reply passes.
+
+    With `candidates`, the first model retries four times with that many samples.
+    """
+    names = [f"openai:{name}" for name in models]
 
     def reader(number: int) -> Step:
         def is_in_line(output: Figure, task: Task) -> bool:
@@ -82,12 +93,18 @@ def pipeline(length: int, models: Sequence[str], url: str, *, is_verified: bool)
             f"Line: {{line{number}}}",
             system=_INSTRUCTIONS,
             output=Figure,
-            model=[f"openai:{name}" for name in models],
+            model=names[0] if candidates else names,
+            candidates=candidates,
             base_url=url,
             api_key="none",
             timeout_s=TIMEOUT_S,
         )
-        return Step(f"read{number}", read, verifier=is_in_line if is_verified else None)
+        return Step(
+            f"read{number}",
+            read,
+            verifier=is_in_line if is_verified else None,
+            max_retries=4 if candidates else None,
+        )
 
     def collect(ctx: StepContext) -> list[float]:
         found = [amount(ctx.outputs[f"read{number}"].first_number) for number in range(length)]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from agentraft_ray import OutputRejected, Pipeline, Step, StepContext, Task, Vote, llm
 from examples.addresses.data import (
@@ -110,11 +112,12 @@ def place_prompt(ctx: StepContext) -> str:
     return " ".join(filter(None, ("Place:", parts.city, parts.state, parts.postcode)))
 
 
-def build(model: str) -> Pipeline:
+def build(model: str, candidates: int | None = None) -> Pipeline:
     """Return the pipeline. One model has one retry, and several models escalate in their order.
 
     Args:
         model: Models separated by commas, each ``provider:name`` or ``openai:name@URL``.
+        candidates: The samples in each of four retries of one model, which replace the hints.
     """
     entries = [entry.partition("@http") for entry in model.split(",")]
     stages = [[name] for name, _, _ in entries] * (2 if len(entries) == 1 else 1)
@@ -122,6 +125,8 @@ def build(model: str) -> Pipeline:
     # A provider's key is never sent to another server.
     api_keys = dict.fromkeys(urls, os.environ.get("SERVER_API_KEY", "none"))
     prompt = partial(llm, base_url=urls, api_key=api_keys)
+    if candidates:
+        prompt = partial(prompt, model=entries[0][0], candidates=candidates)
     split = prompt("Address: {text}", system=SPLIT, output=Parts)
     name_country = prompt(place_prompt, system=LOCATE, output=Place)
 
@@ -129,14 +134,13 @@ def build(model: str) -> Pipeline:
         parts, place = ctx.outputs["split"], await name_country(ctx)
         return Address(parts.city, parts.postcode, place.country)
 
+    def step(name: str, function: Callable[..., Any], check: Callable[..., bool], key: Any) -> Step:
+        if candidates:
+            return Step(name, function, verifier=check, max_retries=4, version="1")
+        return Step(name, function, verifier=check, vote=Vote(stages, key=key), version="1")
+
     steps = [
-        Step("split", split, verifier=is_copied, vote=Vote(stages), version="1"),
-        Step(
-            "locate",
-            locate,
-            verifier=fits_country,
-            vote=Vote(stages, key=same_address),
-            version="1",
-        ),
+        step("split", split, is_copied, key=None),
+        step("locate", locate, fits_country, key=same_address),
     ]
     return Pipeline(steps, "addresses")

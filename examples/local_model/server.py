@@ -32,6 +32,12 @@ class _Settings(NamedTuple):
     prefix: Tokens
     temperature: float
     has_one_string: bool
+    samples: int
+
+
+class _Sample(NamedTuple):
+    ids: list[int]
+    logprob: float
 
 
 class Model:
@@ -55,7 +61,7 @@ class Model:
         self._vocabulary = json.loads((folder / "vocabulary.json").read_bytes())
         self._string_ends = [it for it in self._vocabulary if re.search(r'(?<!\\)"[,}]', it)]
         self._lanes = asyncio.Semaphore(lanes)
-        self._open: dict[_Settings, tuple[list[Tokens], asyncio.Task[list[list[int]]]]] = {}
+        self._open: dict[_Settings, tuple[list[Tokens], asyncio.Task[list[list[_Sample]]]]] = {}
         # A runtime that cannot compute on this CPU must fail before the job starts.
         self._generator.generate_batch([[self._end]], max_length=1)
 
@@ -71,35 +77,47 @@ class Model:
             prefix=self._tokens("".join(earlier)),
             temperature=body.get("temperature") or 0,
             has_one_string=[field.get("type") for field in fields.values()] == ["string"],
+            samples=body.get("n") or 1,
         )
-        ids = await self._reply(settings, prompt)
-        text, final = opening + self._tokenizer.decode(ids), self._vocabulary[ids[-1]]
-        if settings.has_one_string and final in self._string_ends:
-            text, final = re.sub(r'"[,}]\W*$', '"}', text), self._end
-        choice = {
-            "index": 0,
-            "message": {"role": "assistant", "content": text},
-            "finish_reason": "stop" if final == self._end else "length",
-        }
+        samples = await self._reply(settings, prompt)
+        choices = [
+            {"index": index, **self._choice(settings, opening, sample)}
+            for index, sample in enumerate(samples)
+        ]
+        written = sum(len(sample.ids) for sample in samples)
         read = len(settings.prefix) + len(prompt)
         usage = {
             "prompt_tokens": read,
-            "completion_tokens": len(ids),
-            "total_tokens": read + len(ids),
+            "completion_tokens": written,
+            "total_tokens": read + written,
         }
         return {
             "object": "chat.completion",
             "model": body["model"],
-            "choices": [choice],
+            "choices": choices,
             "usage": usage,
+        }
+
+    def _choice(self, settings: _Settings, opening: str, sample: _Sample) -> dict[str, Any]:
+        text = opening + self._tokenizer.decode(sample.ids)
+        final = self._vocabulary[sample.ids[-1]]
+        if settings.has_one_string and final in self._string_ends:
+            text = re.sub(r'"[,}]\W*$', '"}', text)
+            final = self._end
+        # The runtime returns only the sum of the log-probabilities.
+        logprobs = {"content": [{"token": text, "logprob": sample.logprob}]}
+        return {
+            "message": {"role": "assistant", "content": text},
+            "finish_reason": "stop" if final == self._end else "length",
+            "logprobs": logprobs if settings.samples > 1 else None,
         }
 
     def _tokens(self, text: str) -> Tokens:
         return tuple(self._vocabulary[token] for token in self._tokenizer.encode(text).ids)
 
-    async def _reply(self, settings: _Settings, prompt: Tokens) -> list[int]:
+    async def _reply(self, settings: _Settings, prompt: Tokens) -> list[_Sample]:
         prompts, batch = self._open.get(settings, ([], None))
-        if batch is None or len(prompts) == _MAX_BATCH:
+        if batch is None or len(prompts) * settings.samples >= _MAX_BATCH:
             prompts = []
             batch = asyncio.create_task(self._generate(settings, prompts))
             self._open[settings] = prompts, batch
@@ -107,7 +125,7 @@ class Model:
         prompts.append(prompt)
         return (await batch)[position]
 
-    async def _generate(self, settings: _Settings, prompts: list[Tokens]) -> list[list[int]]:
+    async def _generate(self, settings: _Settings, prompts: list[Tokens]) -> list[list[_Sample]]:
         await asyncio.sleep(_BATCH_WAIT_S)
         async with self._lanes:
             if settings in self._open and self._open[settings][0] is prompts:
@@ -122,10 +140,19 @@ class Model:
                 end_token=[self._end, *(self._string_ends if settings.has_one_string else ())],
                 sampling_topk=_SAMPLED_TOKENS if settings.temperature else 1,
                 sampling_temperature=settings.temperature or 1,
+                num_hypotheses=settings.samples,
+                return_scores=settings.samples > 1,
+                length_penalty=0,
                 include_prompt_in_result=False,
                 return_end_token=True,
             )
-        return [result.sequences_ids[0][:_MAX_REPLY_TOKENS] for result in results]
+        return [*map(_samples_in, results)]
+
+
+def _samples_in(result: Any) -> list[_Sample]:
+    logprobs = result.scores or [0.0]  # A single reply has no score.
+    pairs = zip(result.sequences_ids, logprobs, strict=True)
+    return [_Sample(ids[:_MAX_REPLY_TOKENS], logprob) for ids, logprob in pairs]
 
 
 def serve(checkpoint: Checkpoint, folder: Path, port: int) -> None:
