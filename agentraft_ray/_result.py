@@ -435,6 +435,7 @@ async def complete(result: RunResult, state: RunState, calls: ReadableCalls) -> 
         result.cost += more.cost.view()
         result.totals = replace(
             totals,
+            cost=totals.cost + more.cost,
             charged=totals.charged + more.charged,
             estimated=totals.estimated + more.estimated,
         )

@@ -119,6 +119,8 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         seconds: The wall-clock time.
         known_usd: The sum of the known prices if `usd` is None, and otherwise 0. Use `usd_at_least`
             for display.
+        input_tokens: The part of `tokens` that providers have reported as input.
+        cached_tokens: The part of `input_tokens` that was read from a prompt cache.
     """
 
     tokens: int = 0
@@ -126,6 +128,8 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seconds: float = 0.0
     # The integer 0 takes one byte in each record, and a float takes nine.
     known_usd: int | float = 0
+    input_tokens: int = 0
+    cached_tokens: int = 0
 
     @classmethod
     def of(cls, tokens: Any, usd: Any, seconds: Any = 0.0, known_usd: Any = 0) -> Cost:
@@ -156,6 +160,15 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
             f"dollars and {seconds!r} seconds."
         )
 
+    def checked(self) -> Cost:
+        """Return a validated copy of a cost that user code has built. Raises like `of`."""
+        cost = Cost.of(self.tokens, self.usd, self.seconds, self.known_usd)
+        input_tokens = max(0, min(operator.index(self.input_tokens), cost.tokens))
+        cached_tokens = max(0, min(operator.index(self.cached_tokens), input_tokens))
+        return Cost(
+            cost.tokens, cost.usd, cost.seconds, cost.known_usd, input_tokens, cached_tokens
+        )
+
     @property
     def usd_at_least(self) -> float:
         """The cost in US dollars, or its known part if some prices are unknown."""
@@ -168,17 +181,23 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return other
         tokens = self.tokens + other.tokens
         seconds = self.seconds + other.seconds
+        inputs = self.input_tokens + other.input_tokens
+        cached = self.cached_tokens + other.cached_tokens
         if self.usd is None or other.usd is None:
-            return Cost(tokens, None, seconds, self.usd_at_least + other.usd_at_least)
-        return Cost(tokens, self.usd + other.usd, seconds)
+            known_usd = self.usd_at_least + other.usd_at_least
+            return Cost(tokens, None, seconds, known_usd, inputs, cached)
+        return Cost(tokens, self.usd + other.usd, seconds, 0, inputs, cached)
 
     def less(self, part: Cost) -> Cost:
         """Return this cost minus `part`."""
         tokens = self.tokens - part.tokens
         seconds = self.seconds - part.seconds
+        inputs = self.input_tokens - part.input_tokens
+        cached = self.cached_tokens - part.cached_tokens
         if self.usd is None or part.usd is None:
-            return Cost(tokens, None, seconds, self.usd_at_least - part.usd_at_least)
-        return Cost(tokens, self.usd - part.usd, seconds)
+            known_usd = self.usd_at_least - part.usd_at_least
+            return Cost(tokens, None, seconds, known_usd, inputs, cached)
+        return Cost(tokens, self.usd - part.usd, seconds, 0, inputs, cached)
 
     def view(self) -> CostView:
         """Return the cost in the form that results and reports use."""

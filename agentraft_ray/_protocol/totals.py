@@ -43,6 +43,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         effect_decisions: The decisions on earlier effects, which also hold for the run's parent.
         has_acting_children: Whether a child run has started an effect, or may still start one.
         score: See `BatchRow`, also for `finding`.
+        cost: The run's cost, with the counts of input tokens that its view omits.
     """
 
     log_index: int = 0
@@ -69,6 +70,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_acting_children: bool = False
     score: float | None = None
     finding: str = ""
+    cost: Cost = FREE
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -82,6 +84,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             versions=state.versions,
             score=_score(state),
             finding=_finding(state),
+            cost=state.cost,
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
             has_acting_children=any(it.has_acted for it in state.started_children.values()),

@@ -293,7 +293,12 @@ class Billing:
             else:
                 reply_text = ""
             return Cost((len(prompt) + len(reply_text)) // _CHARS_PER_TOKEN, None)
-        return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
+        return Cost(
+            answer.tokens_in + answer.tokens_out,
+            self._usd(answer),
+            input_tokens=answer.tokens_in,
+            cached_tokens=answer.tokens_cached,
+        )
 
     def _usd(self, answer: Completion) -> float | None:
         tables = (self._prices, pipeline_prices.get())

@@ -148,7 +148,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         started_at=0,
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
-        cost=cost + (Amount.of(result.cost) - inherited_cost),
+        cost=cost + (Amount.of(totals.cost) - inherited_cost),
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
         effects=tuple(
             StoredEffect(

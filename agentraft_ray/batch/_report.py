@@ -76,6 +76,8 @@ class BatchReport:
         cost: The cost of all rows.
         extra_cost: The part of `cost` for verdicts on outputs, and for all replies of a step but
             the first. Checks inside a step, such as guards, count as part of its reply.
+        cached_share: The share of the input tokens that providers read from their prompt caches, or
+            None if no model has reported its input.
         without_verification: The outcomes of the first replies (in a vote, the first voter's), or
             None without known answers. A row is unmeasured if verification changed or stopped an
             earlier step, or blocked a call.
@@ -93,6 +95,7 @@ class BatchReport:
     blocked_actions: int
     cost: CostView
     extra_cost: CostView
+    cached_share: float | None
     without_verification: AnswerCounts | None
     with_verification: AnswerCounts | None
     retried: AnswerCounts | None
@@ -118,6 +121,8 @@ class BatchReport:
                 yield f"  {number:>{width},} {outcome.replace('_', ' ')}{detail}"
         yield f"  Blocked actions: {self.blocked_actions:,}"
         yield f"  Extra cost: {cost_text(self.extra_cost)}"
+        if self.cached_share is not None:
+            yield f"  Input read from the prompt cache: {self.cached_share:.0%}"
         if self.redrawn:
             yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
         before = self.without_verification
@@ -185,6 +190,7 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         blocked_actions=blocked,
         cost=cost.cost().view(),
         extra_cost=extra.cost().view(),
+        cached_share=cost.cached_tokens / cost.input_tokens if cost.input_tokens else None,
         without_verification=AnswerCounts(**before) if before else None,
         with_verification=AnswerCounts(**after) if after else None,
         retried=AnswerCounts(**retried) if retried else None,

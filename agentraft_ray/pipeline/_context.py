@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, overload
 
+import msgspec
+
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import effect_key
@@ -124,10 +126,11 @@ class BaseContext:
         if metered:
             cost = Cost(0, max(0.0, cost.usd_at_least - sum(metered, FREE).usd_at_least))
         with _cost_lock:
-            self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+            self.cost = self.cost + msgspec.structs.replace(cost, seconds=0.0)
             self._unpriced += (cost.usd is None) - priced
             if priced and not self._unpriced:
-                self.cost = Cost(self.cost.tokens, self.cost.usd_at_least)
+                usd = self.cost.usd_at_least
+                self.cost = msgspec.structs.replace(self.cost, usd=usd, seconds=0.0, known_usd=0)
         if self.host is not None:
             self.host.note_cost(cost)
 

@@ -21,6 +21,7 @@ from agentraft_ray import (
     Price,
     RulesVerifier,
     Step,
+    StepContext,
     Task,
     Vote,
     llm,
@@ -358,6 +359,37 @@ async def test_booked_cost_equals_the_bill(server: ModelServer, model: str, pric
     assert server.bill is not None
     assert writes(server) == 2
     assert report.cost.usd == pytest.approx(server.bill.usd({model.partition(":")[2]: price}))
+
+
+@pytest.mark.parametrize("shape", ["judged", "vote", "child", "retry"])
+async def test_report_shows_the_cached_share(server: ModelServer, shape: str) -> None:
+    read = step(server, RULES + "\n{text}")
+    verifier: Any = RulesVerifier()
+
+    async def parent(ctx: StepContext) -> int:
+        return await ctx.run(step(server, RULES + "\n{text}"), Task("Sort", ctx.task.inputs))
+
+    if shape == "judged":
+        verifier = LLMVerifier(model=GPT, base_url=url_of(server, GPT))
+    elif shape == "vote":
+        read = replace(read, vote=Vote([CLAUDE, CLAUDE]))
+    elif shape == "child":
+        read = Step("parent", parent)
+    else:
+        server.script = lambda it: Reply(text="?") if it.user.endswith("late.") else answer(it)
+    report = await run(read, TICKETS[:8], verifier=verifier)
+    assert server.bill is not None
+    cached = sum(charge.cache_read_tokens for charge in server.bill.charges)
+    share = cached / sum(charge.input_tokens for charge in server.bill.charges)
+    assert report.cached_share == pytest.approx(share)
+    assert share > 0.5
+    assert f"Input read from the prompt cache: {share:.0%}" in str(report)
+
+
+async def test_report_without_models_has_no_cached_share() -> None:
+    report = await run(Step("a", lambda ctx: 7), TICKETS[:2])
+    assert report.cached_share is None
+    assert "cache" not in str(report)
 
 
 def test_price_without_cache_prices_never_understates() -> None:

@@ -89,7 +89,10 @@ async def test_each_process_learns_which_text_to_cache(cluster: Cluster) -> None
         judge = LLMVerifier(model=model, base_url=server.address)
         coordinator = wrap(Step("sort", sort, verifier=judge), cluster=cluster)
         rows = [{"text": f"Order {n} is late."} for n in range(60)]
-        status = await coordinator.batch(rows, name="cached").aio.run()
+        batch = coordinator.batch(rows, name="cached").aio
+        status = await batch.run()
     assert status.succeeded == len(rows)
     read = sum(charge.cache_read_tokens for charge in bill.charges)
-    assert read > 0.7 * sum(charge.input_tokens for charge in bill.charges)
+    share = read / sum(charge.input_tokens for charge in bill.charges)
+    assert share > 0.7
+    assert (await batch.report()).cached_share == pytest.approx(share)

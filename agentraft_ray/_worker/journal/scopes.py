@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+import msgspec
+
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
@@ -137,7 +139,7 @@ class Scope:
         with _counting:
             for scope in self.lineage():
                 if scope.cost is not None:
-                    scope.cost += Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+                    scope.cost += msgspec.structs.replace(cost, seconds=0.0)
                     return
 
     @property

@@ -138,7 +138,7 @@ class StepBudget:
 
     def note_child(self, result: RunResult, when: Literal["found", "waiting", "ended"]) -> None:
         """Send the total of a child run with the next message."""
-        total = RunCost(result.cost.to_cost(), result.totals.charged, result.totals.estimated)
+        total = RunCost(result.totals.cost, result.totals.charged, result.totals.estimated)
         self._totals.append(ChildTotal(result.run_id, total.since(NO_COST), when))
 
     async def find_child(self, run_id: str) -> None:

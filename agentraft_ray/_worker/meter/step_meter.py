@@ -339,4 +339,9 @@ class _Permit:
             base_url=request.base_url,
             service_tier=usage.service_tier or request.service_tier,
         )
-        return Cost(usage.input_tokens + usage.output_tokens, usd_of(named, self._meter.ctx.prices))
+        return Cost(
+            usage.input_tokens + usage.output_tokens,
+            usd_of(named, self._meter.ctx.prices),
+            input_tokens=usage.input_tokens,
+            cached_tokens=usage.cache_read_tokens,
+        )

@@ -119,11 +119,7 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
     cost = FREE
     try:
         given = result.cost
-        cost = (
-            FREE
-            if given is FREE
-            else Cost.of(given.tokens, given.usd, given.seconds, given.known_usd)
-        )
+        cost = FREE if given is FREE else Cost.checked(given)
         return _plain(result, cost, verifier)
     except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
         why = f"the verifier returned an invalid verdict: {described(error)}"

@@ -90,7 +90,7 @@ def test_custom_price_applies_to_dated_model_version() -> None:
     for name in ("gpt-4o", "openai:gpt-4o"):
         billing = Billing("openai", "gpt-4o", 400, {name: Price(100.0, 100.0)})
         assert billing.cost(Completion("x", 1_000, 100, model="gpt-4o-2024-08-06"), "p") == Cost(
-            1_100, pytest.approx(0.11)
+            1_100, pytest.approx(0.11), input_tokens=1_000
         )
 
 
