@@ -119,6 +119,11 @@ _PERFORMANCE = Suite(
             "What does a typed prompt cost per row, here and in other systems?",
             ("cluster", "openai"),
         ),
+        "bill": Entry(
+            "performance.bill.command:main",
+            "What do providers charge for a verified batch, and for a plain loop?",
+            ("anthropic", "openai"),
+        ),
         "files": Entry(
             "performance.files.command:main",
             "What does it cost to prepare photos and PDFs?",

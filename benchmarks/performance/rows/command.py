@@ -27,6 +27,7 @@ _OURS = {
     "one-model": "ours:one_model",
     "three-voters": "ours:three_voters",
     "ray": "ours:on_ray",
+    "long-input": "ours:long_input",
     **_CHAINS,
 }
 _SYSTEMS = {**_OURS, "sdk": "peers:sdk", "curator": "peers:curator"}
@@ -39,9 +40,10 @@ _IN_FLIGHT = 200
     "systems",
     type=click.Choice(list(_SYSTEMS)),
     multiple=True,
-    default=[name for name in _SYSTEMS if name not in _CHAINS],
+    default=[name for name in _SYSTEMS if name not in (*_CHAINS, "long-input")],
     help="A system to measure. May be repeated. Curator is installed into .venv-curator. "
-    "ten-steps, loop and fan-out make ten calls per row, the last two in child runs.",
+    "ten-steps, loop and fan-out make ten calls per row, the last two in child runs. "
+    "long-input has rows of 20 KB, for a model with a prompt cache.",
 )
 @click.option("--rows", type=options.COUNT, default=4_000, help="Rows in each measurement.")
 @click.option(

@@ -11,6 +11,7 @@ from aiohttp import web
 from pydantic import BaseModel
 
 TEXT = "Invoice from Nordlicht Funk GmbH, Hafenweg 12, 28195 Bremen. " * 15
+LONG_TEXT = "Invoice from Nordlicht Funk GmbH, Hafenweg 12, 28195 Bremen.\n" * 330  # 20 KB
 PROMPT = "Extract the address: {text}"
 _DELAY_S = (0.1, 0.5)
 

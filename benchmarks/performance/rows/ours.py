@@ -11,12 +11,17 @@ from pathlib import Path
 from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, llm, wrap
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from benchmarks.performance.rows.job import PROMPT, Address
+from agentraft_ray.verifier import DEFAULT_MODELS
+from benchmarks.performance.rows.job import LONG_TEXT, PROMPT, TEXT, Address
 from benchmarks.performance.rows.probe import System
 
 _VOTE = Vote(voters=[["openai:a", "openai:b", "openai:c"]])
 single = Pipeline([Step("extract", llm(PROMPT, output=Address, model="openai:a"))])
 voted = Pipeline([Step("extract", llm(PROMPT, output=Address), vote=_VOTE)])
+# The prompts of this model are searched for text to cache.
+cached = Pipeline(
+    [Step("extract", llm(PROMPT, output=Address, model=f"openai:{DEFAULT_MODELS['openai']}"))]
+)
 _PARTS = range(10)
 
 
@@ -37,7 +42,9 @@ async def _fan_out(ctx: StepContext) -> Address:
 
 
 @contextmanager
-def _system(pipeline: Pipeline, in_flight: int, *, on_ray: bool) -> Iterator[System]:
+def _system(
+    pipeline: Pipeline, in_flight: int, *, on_ray: bool, text: str = TEXT
+) -> Iterator[System]:
     def run(source: str, target: str) -> None:
         batch = coordinator.batch(
             source,
@@ -65,12 +72,13 @@ def _system(pipeline: Pipeline, in_flight: int, *, on_ray: bool) -> Iterator[Sys
         coordinator.run_sync(Task("Start the store", {"text": "Bremen"}))
         server = EmbeddedServer(directory).pid
         assert server is not None
-        yield System(run, {**roles, "store": [server]})
+        yield System(run, {**roles, "store": [server]}, text)
 
 
 one_model = partial(_system, single, on_ray=False)
 three_voters = partial(_system, voted, on_ray=False)
 on_ray = partial(_system, single, on_ray=True)
+long_input = partial(_system, cached, on_ray=False, text=LONG_TEXT)
 ten_steps = partial(_system, Pipeline.repeat(single.block, len(_PARTS)), on_ray=False)
 loop = partial(_system, Pipeline([_loop]), on_ray=False)
 fan_out = partial(_system, Pipeline([_fan_out]), on_ray=False)

@@ -36,10 +36,12 @@ class System(NamedTuple):
     Attributes:
         run: Reads the first Parquet file, and writes the results to the second.
         roles: Process ids by role. Descendants of the probe are counted without being listed.
+        text: The input of each row, after the row's number.
     """
 
     run: Callable[[str, str], None]
     roles: Mapping[str, Sequence[int]] = {}
+    text: str = TEXT
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -50,8 +52,8 @@ class Sample(msgspec.Struct, frozen=True):
     peak_mib: float
 
 
-def _table(name: str, rows: int) -> str:
-    texts = [f"{name} {n} {TEXT}" for n in range(rows)]
+def _table(name: str, rows: int, text: str) -> str:
+    texts = [f"{name} {n} {text}" for n in range(rows)]
     pq.write_table(pa.table({"id": range(rows), "text": texts}), f"{name}.parquet")
     return f"{name}.parquet"
 
@@ -61,8 +63,8 @@ def _measure(request: Request) -> Sample:
         OPENAI_BASE_URL=request.url, OPENAI_API_KEY="none", AGENTRAFT_VERIFIER_PROVIDER="none"
     )
     with pkgutil.resolve_name(f"{__package__}.{request.system}")(request.in_flight) as system:
-        system.run(_table("warm", _WARM_UP_ROWS), "warmed.parquet")
-        source = _table("rows", request.rows)
+        system.run(_table("warm", _WARM_UP_ROWS, system.text), "warmed.parquet")
+        source = _table("rows", request.rows, system.text)
         meter = CpuMeter({"program": [os.getpid()], **system.roles}, rest="other")
         before, started = meter.read(), time.monotonic()
         system.run(source, "results.parquet")

@@ -1,0 +1,1 @@
+"""The model bill of verified batches, beside plain loops on the SDKs."""
