@@ -319,6 +319,7 @@ class FaultKind(str, Enum):
     TOO_LONG = "too_long"  # The prompt exceeds the context window or the account's token limit.
     REFUSED = "refused"  # The model declined to respond.
     FILTERED = "filtered"  # The provider's content filter blocked the request or response.
+    CRASHED = "crashed"  # The request ends the server of a model that AgentRaft runs.
     TRUNCATED = "truncated"  # The response exceeded max_tokens.
     MALFORMED = "malformed"  # The response is empty or is not a verdict.
     CLOSED = "closed"  # The model's breaker is open, so no request was sent.
@@ -346,6 +347,7 @@ _ADVICE = {
     FaultKind.TOO_LONG: Advice.ASK_ANOTHER,
     FaultKind.REFUSED: Advice.ASK_ANOTHER,
     FaultKind.FILTERED: Advice.ASK_ANOTHER,
+    FaultKind.CRASHED: Advice.ASK_ANOTHER,
     FaultKind.TRUNCATED: Advice.FIX,
     FaultKind.MALFORMED: Advice.AGAIN,
     FaultKind.CLOSED: Advice.WAIT,

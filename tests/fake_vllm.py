@@ -9,6 +9,10 @@ A chat request gets the text of the file ``reply``, and is added to the file ``r
 ``no-lora``, the model does not support adapters. Replies of one token are never held. A request
 with more than 100,000 characters exceeds the context.
 
+A request that contains the text of the file ``fatal`` ends the server. With ``dying``, all open
+requests first get status 500, as from vLLM. A request that contains the text of ``error`` only gets
+that status.
+
 A model that is downloaded names another directory for these purposes, as "control" in config.json.
 """
 
@@ -18,11 +22,13 @@ import os
 import select
 import socketserver
 import sys
+import threading
 import time
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 COMMAND = (sys.executable, "-S", "-I", __file__)
+IS_DYING = threading.Event()
 METRICS = b"""# TYPE vllm:prompt_tokens_total counter
 vllm:prompt_tokens_total{engine="0"} 5.0
 vllm:prompt_tokens_total{engine="1"} 7.0
@@ -51,7 +57,7 @@ def servers(model: Path) -> dict[int, int]:
 
 
 def events(model: Path) -> list[str]:
-    """Return the events of all servers of a model: "started", "held", "aborted" and "loaded"."""
+    """Return the events of all servers of a model: "started", "held", "aborted", "loaded", "died"."""
     return (model / "events").read_text().split() if (model / "events").exists() else []
 
 
@@ -78,10 +84,13 @@ class Handler(BaseHTTPRequestHandler):
         elif len(str(body.get("messages"))) > 100_000:
             message = "This model's maximum context length is 2048 tokens."
             self.respond(400, {"error": {"message": message}})
+        elif body.get("max_tokens") != 1 and not self.is_released():
+            pass
+        elif has_failed(body):
+            self.respond(500, {"error": {"message": "Internal server error"}})
         elif self.path == "/v1/chat/completions":
-            if body.get("max_tokens") == 1 or self.is_released():
-                self.respond(200, chat(body))
-        elif self.is_released():
+            self.respond(200, chat(body))
+        else:
             rows = [
                 classify(index, NAMES[body["model"]] in text)
                 for index, text in enumerate(body["input"])
@@ -102,6 +111,22 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(
             b"HTTP/1.0 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(data), data)
         )
+
+
+def has_failed(body: dict) -> bool:
+    def contains(name: str) -> bool:
+        return (MODEL / name).exists() and (MODEL / name).read_text() in json.dumps(body)
+
+    if contains("fatal") and not IS_DYING.is_set():
+        IS_DYING.set()
+        record("died")
+        print("RuntimeError: out of memory", flush=True)
+        threading.Timer(0.3, os._exit, [1]).start()
+    if (MODEL / "fatal").exists():
+        time.sleep(0.05)  # Requests must overlap.
+    if IS_DYING.is_set() and not (MODEL / "dying").exists():
+        time.sleep(3_600)
+    return IS_DYING.is_set() or contains("error")
 
 
 def classify(index: int, is_wrong: bool) -> dict[str, object]:

@@ -14,7 +14,6 @@ __all__ = ["Result", "ScoreSender"]
 Result = Scores | VerifierFault
 
 _LOSSES = (FaultKind.CONNECTION, FaultKind.SERVER_ERROR)
-# The number of retries is limited, because the request itself may be crashing the servers.
 _RETRY_DELAYS_S = (1.0, 2.0)
 
 

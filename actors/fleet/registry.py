@@ -7,7 +7,7 @@ checkpoint store, whose writers may not run code. Every call blocks.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +20,7 @@ from ray.experimental.internal_kv import (
     _internal_kv_put,
 )
 
+from agentraft_ray._serving.vllm.isolation import ServerExit
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.fleet.table import FleetTable, ShadowResults
 from agentraft_ray.actors.rpc import ray_calls
@@ -29,6 +30,8 @@ from agentraft_ray.actors.rpc.peer import PeerLost
 __all__ = ["NAMESPACE", "Registry"]
 
 NAMESPACE = "agentraft-fleet"
+
+_MAX_EXITS = 100
 
 
 @contextlib.contextmanager
@@ -41,7 +44,7 @@ def _on_head_node() -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Registry:
-    """The table and shadow results of one fleet.
+    """The table, the shadow results and the servers' exits of one fleet.
 
     Attributes:
         id: The id of the fleet's owner actor. A later deployment of the same name has another id.
@@ -107,6 +110,19 @@ class Registry:
             part: ShadowResults = decode(data, ShadowResults)
             total.add(part.counts, part.disagreements)
         return total
+
+    @_on_head_node()
+    def add_exit(self, server: str, ended: ServerExit) -> None:
+        """Store the exit of a server with this key, and delete its oldest exits."""
+        key = f"{self.id}/exits/{server}/{ended.at_s:020.6f}"
+        _internal_kv_put(key, encode(ended), namespace=NAMESPACE)
+        for old in sorted(self._keys(f"exits/{server}/"))[:-_MAX_EXITS]:
+            _internal_kv_del(old, namespace=NAMESPACE)
+
+    def exits(self, server: str, known: Collection[bytes]) -> dict[bytes, ServerExit]:
+        """Return the exits of the servers with this key by id, oldest first, except known ids."""
+        keys = sorted(key for key in self._keys(f"exits/{server}/") if key not in known)
+        return {key: decode(data, ServerExit) for key in keys if (data := self._get(key))}
 
     @_on_head_node()
     def clear(self) -> None:

@@ -8,9 +8,9 @@ import logging
 import os
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import ray
 from ray.exceptions import RayError
@@ -23,15 +23,19 @@ from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.fleet.batching import Result
 from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.status import ServerStatus
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["Replica"]
 
+T = TypeVar("T")
+
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.2
 _REPORT_S = 5.0
+_READ_EXITS_S = 0.5
 
 
 class Replica:
@@ -52,6 +56,9 @@ class Replica:
         self._registry = registry
         self._name = ray.get_runtime_context().get_actor_name() or ""
         self._gauges: dict[str, Gauge] = {}
+        self._known_exits: set[bytes] = set()
+        self._is_ending = False
+        self._exit_is_known = asyncio.Event()
         self._depth = 0
         self._area = 0.0
         self._changed_at = self._reported_at = time.monotonic()
@@ -62,23 +69,31 @@ class Replica:
             await runtime_threads.run(self._server.close)
             await self._call_manager("report_failed_start", fault.message)
             raise InvalidConfig(fault.message)
+        await self._read_exits()
+        self._reader = asyncio.create_task(
+            repeat(self._read_exits, every_s=_READ_EXITS_S, name="read exits", retry_on=PeerLost)
+        )
         self._monitor = asyncio.create_task(self._exit_with_server())
 
     async def score(self, settings: EngineSettings, batch: list[Sequence[Input]]) -> list[Result]:
         """Score each request separately, so that an invalid one fails no other."""
-        self._change_depth(len(batch))
-        try:
-            return await asyncio.gather(*(self._server.score(settings, item) for item in batch))
-        finally:
-            self._change_depth(-len(batch))
+        requests = (self._answer(self._server.score(settings, item)) for item in batch)
+        return await asyncio.gather(*requests)
 
     async def chat(
         self, settings: EngineSettings, body: Mapping[str, Any]
     ) -> Mapping[str, Any] | VerifierFault:
         """Return the response to a Chat Completions request."""
+        return await self._answer(self._server.chat(settings, body))
+
+    async def _answer(self, request: Awaitable[T]) -> T:
         self._change_depth(1)
         try:
-            return await self._server.chat(settings, body)
+            result = await request
+            if self._is_ending or self._server.state.restarts:
+                # Otherwise a lost request could end another replica before that knows the suspects.
+                await self._exit_is_known.wait()
+            return result
         finally:
             self._change_depth(-1)
 
@@ -117,11 +132,34 @@ class Replica:
         self._depth = self._depth + change
         self._changed_at = now
 
+    async def _read_exits(self) -> None:
+        """Learn which requests the model's other replicas have lost."""
+        key = self._server.settings.key
+        exits = await runtime_threads.run(self._registry.exits, key, self._known_exits)
+        self._known_exits.update(exits)
+        for ended in exits.values():
+            self._server.isolation.add(ended)
+
     async def _exit_with_server(self) -> None:
-        """End this process when the server fails, so that requests go to other replicas at once."""
-        while not self._server.state.restarts:  # noqa: ASYNC110 - another thread sets the state
+        """End this process when the server fails, so that requests go to other replicas.
+
+        Only a replica that outlives its server records an exit, so a lost node blames no request.
+        """
+        while not (state := self._server.state).restarts:  # noqa: ASYNC110 - another thread sets the state
             await asyncio.sleep(_POLL_S)
-        os._exit(1)
+        self._is_ending = True
+        self._reader.cancel()  # This replica must not count its own exit twice.
+        try:
+            async with asyncio.timeout(_REPORT_S):
+                if state.ended is not None:
+                    key = self._server.settings.key
+                    await runtime_threads.run(self._registry.add_exit, key, state.ended)
+            await runtime_threads.run(self._server.close)
+            await asyncio.sleep(2 * _READ_EXITS_S)
+            self._exit_is_known.set()
+            await asyncio.sleep(_POLL_S)  # The responses are on their way.
+        finally:
+            os._exit(1)
 
 
 def _totals(page: str) -> dict[str, float]:

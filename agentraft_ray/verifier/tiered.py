@@ -33,6 +33,7 @@ _BY_TEXT = frozenset(
         FaultKind.TOO_LONG,
         FaultKind.REFUSED,
         FaultKind.FILTERED,
+        FaultKind.CRASHED,
         FaultKind.TRUNCATED,
         FaultKind.MALFORMED,
     }

@@ -55,6 +55,10 @@ def prompts(folder: Path) -> list[dict[str, Any]]:
     return [body for body in bodies if body.get("max_tokens") != 1]
 
 
+def numbered(count: int) -> list[dict[str, str]]:
+    return [{"id": str(number), "text": f"This is row {number}."} for number in range(count)]
+
+
 def city(*folders: Path, **options: Any) -> Any:
     names = [f"vllm:{folder}" for folder in folders]
     options = {
@@ -213,6 +217,52 @@ async def test_start_and_loss_use_no_retry_and_no_step_time(base: Path) -> None:
         os.killpg(*servers(base), signal.SIGKILL)
         (base / "hold").unlink()
         assert ((await running).output, (await running).cost.tokens) == (Place("Oslo"), 610)
+
+
+@pytest.mark.parametrize(("count", "is_dying"), [(8, False), (60, True)])
+def test_row_that_ends_the_server_fails_alone(
+    base: Path, count: int, is_dying: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_server, "_HOLD_S", 0.1)
+    (base / "fatal").write_text("row 5.")
+    if is_dying:
+        (base / "dying").touch()
+    with wrap(Step("city", city(base), max_errors=0), store="memory") as coordinator:
+        batch = coordinator.batch(numbered(count), name="cities", id_column="id")
+        assert batch.run().succeeded == count - 1
+        (row,) = batch.rows(status="failed")
+    assert row.id == "5"
+    assert "ends the model's server" in row.reason
+    assert "out of memory" in row.reason
+    assert events(base).count("died") <= 3
+
+
+def test_samples_of_a_vote_do_not_each_end_the_server(base: Path) -> None:
+    (base / "fatal").write_text("Oslo")
+    result = run(Step("city", city(base), vote=Vote([f"vllm:{base}"] * 5)))
+    assert "ends the model's server" in str(result.error or result.waiting_for)
+    assert events(base).count("died") == 2
+
+
+def test_row_that_ends_its_judge_is_not_retried(base: Path) -> None:
+    (base / "fatal").write_text("row 5.")
+    step = Step("echo", lambda ctx: f"{ctx.task.inputs['text']} Attempt {ctx.attempt}.")
+    with wrap(step, verifier=VLLMVerifier(base, command=COMMAND), store="memory") as coordinator:
+        batch = coordinator.batch(numbered(8), name="echoes", id_column="id", goal="Echo")
+        assert batch.run().succeeded == 7
+        (row,) = batch.rows(status="waiting")
+    assert "ends the model's server" in row.reason
+    assert events(base).count("died") == 2
+
+
+def test_error_without_an_exit_blames_no_request(
+    base: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_server, "_DYING_S", 0.05)
+    (base / "error").write_text("Oslo")
+    result = run(Step("city", city(base), max_errors=0), outage_timeout_s=0)
+    assert "Internal server error" in str(result.error or result.waiting_for)
+    assert events(base) == ["started"]
 
 
 def test_server_that_cannot_start_needs_an_operator(base: Path) -> None:

@@ -34,7 +34,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import RulesVerifier, Scaling, VLLMVerifier
 from tests.fake_vllm import events, servers
-from tests.prompts.test_self_hosted import instruct, prompts
+from tests.prompts.test_self_hosted import instruct, numbered, prompts
 from tests.serving.test_served_models import adapter, model
 from tests.unequal_cluster import UnequalCluster, until
 from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
@@ -155,6 +155,59 @@ def test_generator_shares_the_only_gpu_with_its_judge_and_survives_its_node(
     until(lambda: not unequal.used_gpus())
     (control / "crash").write_text("ValueError: broken weights")
     assert "broken weights" in str(wrap(step, **options).run_sync(Task("", rows[1])).waiting_for)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_row_that_ends_its_server_fails_alone(
+    unequal: UnequalCluster, cluster: Cluster, tmp_path: Path, replicas: int
+) -> None:
+    control, address = tmp_path / "frail", unequal.address("frail")
+    publish(instruct(control, "Oslo", control=str(control)), address)
+    (control / "fatal").write_text("row 5.")
+    engine = {"gpus": 0.5, "scaling": Scaling(min_replicas=replicas, max_replicas=replicas)}
+    prompt = llm("Which city? {text}", model=f"vllm:{address}", engine=engine)
+    coordinator = wrap(Step("city", prompt, max_errors=0), cluster=cluster)
+    batch = coordinator.batch(numbered(12), name=f"frail-{replicas}", id_column="id")
+    assert batch.run().succeeded == 11
+    (row,) = batch.rows(status="failed")
+    assert row.id == "5"
+    assert "ends the model's server" in row.reason
+    assert "out of memory" in row.reason
+    assert events(control).count("died") <= 4
+    cluster.fleet.remove(address)
+    until(lambda: not unequal.used_gpus())
+
+
+def test_row_that_ends_its_judge_is_set_aside(
+    cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    verifier, control = rejecting("apple"), tmp_path / "apple"
+    (control / "fatal").write_text("row 5.")
+    (control / "dying").touch()
+    rows = [{"id": row["id"], "goal": row["text"]} for row in numbered(12)]
+    batch = wrap(ECHO, verifier=verifier, cluster=cluster).batch(rows, name="j", id_column="id")
+    assert batch.run().succeeded == 11
+    (row,) = batch.rows(status="waiting")
+    assert "ends the model's server" in row.reason
+    assert events(control).count("died") <= 4
+
+
+def test_lost_nodes_blame_no_request(
+    unequal: UnequalCluster, cluster: Cluster, tmp_path: Path
+) -> None:
+    control, address = tmp_path / "unlucky", unequal.address("unlucky")
+    publish(instruct(control, "Oslo", control=str(control)), address)
+    step = Step("city", llm("Which city? {text}", model=f"vllm:{address}"), max_errors=0)
+    batch = wrap(step, cluster=cluster).batch(numbered(1), name="unlucky")
+    with ThreadPoolExecutor() as threads:
+        (control / "hold").touch()
+        ended = threads.submit(batch.run)
+        for count in (1, 2):
+            until(lambda count=count: events(control).count("held") >= count)
+            unequal.replace_gpu_node()
+        (control / "hold").unlink()
+        assert ended.result().succeeded == 1
+    until(lambda: not unequal.used_gpus())
 
 
 def test_requests_queue_in_the_server(

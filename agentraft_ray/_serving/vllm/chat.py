@@ -15,17 +15,17 @@ from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._providers.openai import chat_request
 from agentraft_ray._serving.settings import Engines, EngineSettings
+from agentraft_ray._serving.vllm.isolation import HELD
 from agentraft_ray._serving.vllm.server import current_engines
 from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import KnownOutage, Outage
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import AgentRaftError, NonRetryableError
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["EngineChat"]
 
 _READY_WAIT_S = 2.0  # A longer wait is an outage, whose cause the run's status can show.
 _POLL_S = 1.0
-_ENGINE_DIED = "EngineCore encountered an issue"  # The last response of a server that then exits.
 
 
 @dataclass(frozen=True)
@@ -46,6 +46,7 @@ class EngineChat:
 
         Raises:
             KnownOutage: The server is not ready, was lost, or cannot start.
+            NonRetryableError: The request ends the server.
             AgentRaftError: The server has responded with an error.
             TimeoutError: The running server did not respond in time.
         """
@@ -56,8 +57,10 @@ class EngineChat:
         exchange = Exchange(_request_of(config, body))
         with await exchange.admitted():
             try:
-                async with asyncio.timeout(timeout_s):
-                    response = await self._send_while_running(engines, body)
+                response = await self._send_while_running(engines, body, timeout_s)
+                while response == HELD:  # After an outage, the request would have lost its turn.
+                    with around_model_waits.get()():
+                        response = await self._send_while_running(engines, body, timeout_s)
                 if not isinstance(response, VerifierFault):
                     response = {**response, "model": config.model}  # The server uses an alias.
                     exchange.received(response)
@@ -76,7 +79,7 @@ class EngineChat:
         return engines.outage(self.settings)
 
     async def _send_while_running(
-        self, engines: Engines, body: Mapping[str, Any]
+        self, engines: Engines, body: Mapping[str, Any], timeout_s: float
     ) -> Mapping[str, Any] | VerifierFault:
         """Return the response, or an outage as soon as the model has no server left."""
         if body["max_tokens"] >= self.settings.max_prompt_tokens:
@@ -85,12 +88,13 @@ class EngineChat:
         with unmetered():  # The hook would meter the HTTP request to a child process again.
             request = asyncio.ensure_future(engines.chat(self.settings, body))
         try:
-            while True:
-                await asyncio.wait([request], timeout=_POLL_S)
-                if request.done():
-                    return request.result()
-                if (outage := engines.outage(self.settings)) is not None:
-                    return outage
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    await asyncio.wait([request], timeout=_POLL_S)
+                    if request.done():
+                        return request.result()
+                    if (outage := engines.outage(self.settings)) is not None:
+                        return outage
         finally:
             request.cancel()
 
@@ -115,8 +119,9 @@ def _error_of(fault: VerifierFault, config: ProviderConfig, settings: EngineSett
             f"{settings.max_prompt_tokens}. Raise it in engine=. ({fault.message})",
             status_code=fault.status,
         )
-    is_response = fault.status and _ENGINE_DIED not in fault.message
-    if is_response or not (fault.is_outage or fault.kind is FaultKind.UNAVAILABLE):
+    if fault.kind is FaultKind.CRASHED:
+        return NonRetryableError(f"{config.endpoint}: {fault.message}")
+    if fault.status or not (fault.is_outage or fault.kind is FaultKind.UNAVAILABLE):
         return AgentRaftError(f"{config.endpoint}: {fault.message}", status_code=fault.status)
     # A start is no overload, so it must not lower the concurrency of a batch.
     kind = FaultKind.CONNECTION if fault.is_outage else fault.kind

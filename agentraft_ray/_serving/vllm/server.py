@@ -48,6 +48,7 @@ from agentraft_ray._serving.vllm.command import (
     serve_command,
     serve_environment,
 )
+from agentraft_ray._serving.vllm.isolation import HELD, Isolation, Request, ServerExit
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.model_waits import around_model_waits
@@ -75,8 +76,13 @@ T = TypeVar("T")
 _log = logging.getLogger("agentraft_ray")
 
 _SOURCE = "vllm"
+_LOST = VerifierFault(
+    FaultKind.CONNECTION, "the vLLM server has exited", _SOURCE, has_answered=True
+)
 _POLL_S = 0.2
 _EXIT_TIMEOUT_S = 10.0
+_HOLD_S = 3.0  # a request that has not had its turn after this long is returned to its caller
+_DYING_S = 15.0  # vLLM responds with status 500 for several seconds before it exits
 _MIN_BACKOFF_S = 5.0
 _MAX_BACKOFF_S = 300.0
 _STABLE_S = 120.0  # a server that has run this long is restarted without a delay
@@ -112,12 +118,14 @@ class ServerState(NamedTuple):
         fault: The reason why the latest start failed, until a start succeeds.
         pid: The id of the server's process and process group, or 0.
         restarts: The number of times that the server has ended or failed to start.
+        ended: The exit of the previous server, if it had been ready.
     """
 
     engine: str = ""
     fault: VerifierFault | None = None
     pid: int = 0
     restarts: int = 0
+    ended: ServerExit | None = None
 
 
 class _ServerError(AgentRaftError):
@@ -155,12 +163,14 @@ class SupervisedServer:
 
     Attributes:
         log: The file with the output of all starts.
+        isolation: The requests that are suspected of ending the server.
     """
 
     def __init__(self, settings: EngineSettings, logs: Path | None = None) -> None:
         self.settings = settings.server
         self.log = (logs or _log_folder()) / f"vllm-{settings.key}-{os.getpid()}.log"
         self.state = ServerState()
+        self.isolation = Isolation()
         self._folder = _runtime_folder() / secrets.token_hex(8)
         self._socket = str(self._folder / "socket")
         self._unanswered_since = math.inf
@@ -186,22 +196,59 @@ class SupervisedServer:
     ) -> Scores | VerifierFault:
         """Score the inputs, after waiting for startup and loading the adapter if needed."""
         return await self._ask(
-            settings, lambda client, name: client.score(name, settings, inputs, self.state.engine)
+            settings,
+            inputs,
+            lambda client, name: client.score(name, settings, inputs, self.state.engine),
         )
 
     async def chat(
         self, settings: EngineSettings, body: Mapping[str, Any]
     ) -> Mapping[str, Any] | VerifierFault:
         """Like `score`, for a Chat Completions request."""
-        return await self._ask(settings, lambda client, name: client.chat(name, body))
+        return await self._ask(settings, body, lambda client, name: client.chat(name, body))
 
     async def _ask(
         self,
         settings: EngineSettings,
+        content: object,
         send: Callable[[ServerClient, str], Awaitable[T | VerifierFault]],
     ) -> T | VerifierFault:
-        if (fault := await self.ready()) is not None:
+        request = Request((settings.adapter_digest, content))
+        if (fault := await self._enter(request)) is not None:
             return fault
+        try:
+            result = await self._send(settings, send)
+        except BaseException:
+            self.isolation.leave(request, is_answered=False)
+            raise
+        if isinstance(result, VerifierFault) and _may_precede_exit(result):
+            return await self._explain(request, result)
+        self.isolation.leave(request, is_answered=True)
+        return result
+
+    async def _enter(self, request: Request) -> VerifierFault | None:
+        """Wait for the server and for the request's turn, or return the reason not to send it."""
+        for _ in range(math.ceil(_HOLD_S / _POLL_S)):
+            fault = self.isolation.blame(request, time.time()) or await self.ready()
+            if fault is not None or self.isolation.enter(request, time.time()):
+                return fault
+            await asyncio.sleep(_POLL_S)
+        return HELD
+
+    async def _explain(self, request: Request, fault: VerifierFault) -> VerifierFault:
+        """Return the fault of a failed request, once it is known whether the server exits."""
+        self.isolation.linger(request, time.time(), _DYING_S)
+        while not request.is_lost:
+            if time.time() > request.open_until_s or not self._thread.is_alive():
+                return fault
+            await asyncio.sleep(_POLL_S)
+        return self.isolation.blame(request, time.time()) or _LOST
+
+    async def _send(
+        self,
+        settings: EngineSettings,
+        send: Callable[[ServerClient, str], Awaitable[T | VerifierFault]],
+    ) -> T | VerifierFault:
         if settings.adapter and self._lora_problem:
             message = f"vLLM cannot load the adapter {settings.adapter}: {self._lora_problem}"
             return VerifierFault(FaultKind.UNAVAILABLE, message, _SOURCE)
@@ -263,13 +310,23 @@ class SupervisedServer:
             except (AgentRaftError, OSError) as error:
                 message = f"vLLM cannot serve {self.settings.model}: {error}"
                 _log.warning("%s", message)
-            if self._ready_at is not None:
+                reason = str(error).partition("\n")[0]
+            restarts = self.state.restarts + 1
+            if self._ready_at is None:
+                self.state = ServerState(
+                    fault=VerifierFault(kind, message, _SOURCE), restarts=restarts
+                )
+                await asyncio.sleep(max(backoff_s, _MIN_BACKOFF_S))
+            else:
                 # The configuration has worked, so runs should wait for a restart.
                 kind = FaultKind.SERVER_ERROR
-                backoff_s = 0.0 if time.monotonic() - self._ready_at > _STABLE_S else backoff_s
-            fault = VerifierFault(kind, message, _SOURCE) if self._ready_at is None else None
-            self.state = ServerState(fault=fault, restarts=self.state.restarts + 1)
-            await asyncio.sleep(max(backoff_s, _MIN_BACKOFF_S) if fault is not None else backoff_s)
+                self.state = ServerState(restarts=self.state.restarts)  # Admit no further request.
+                ended = self.isolation.record_exit(reason, time.time())
+                self.state = ServerState(restarts=restarts, ended=ended)
+                # Isolation removes a request that causes exits, so a delay would not help.
+                if ended.requests or time.monotonic() - self._ready_at > _STABLE_S:
+                    backoff_s = 0.0
+                await asyncio.sleep(backoff_s)
             backoff_s = min(_MAX_BACKOFF_S, max(_MIN_BACKOFF_S, 2 * backoff_s))
 
     async def _run_once(self) -> None:
@@ -346,6 +403,10 @@ class SupervisedServer:
             raise _ServerError(
                 "the model returns invalid probabilities. Check that its head was trained."
             )
+
+
+def _may_precede_exit(fault: VerifierFault) -> bool:
+    return fault.kind is FaultKind.CONNECTION or fault.status >= 500
 
 
 async def _token_counters(client: ServerClient) -> list[str]:

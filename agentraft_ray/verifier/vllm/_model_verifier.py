@@ -276,7 +276,9 @@ class ModelVerifier(ThresholdVerifier):
             if isinstance(answer, Scores) or answer.kind is not FaultKind.TOO_LONG:
                 break
         if isinstance(answer, VerifierFault):
-            return undecided(answer, "the model gave no verdict", evidence=notes)
+            verdict = undecided(answer, "the model gave no verdict", evidence=notes)
+            # The request for another output of this row would probably end the server too.
+            return replace(verdict, is_retryable=answer.kind is not FaultKind.CRASHED)
         verdict = self._verdict(self._worst_window(answer), len(answer.probabilities), notes)
         return replace(verdict, prompt=self._prompt_of(answer))
 
