@@ -57,7 +57,7 @@ def servers(model: Path) -> dict[int, int]:
 
 
 def events(model: Path) -> list[str]:
-    """Return the events of all servers of a model: "started", "held", "aborted", "loaded", "died"."""
+    """Return the events of a model's servers: started, held, aborted, loaded and died."""
     return (model / "events").read_text().split() if (model / "events").exists() else []
 
 

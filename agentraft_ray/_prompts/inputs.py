@@ -10,13 +10,15 @@ import enum
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Set
+from functools import cache
 from typing import Any
 
 from agentraft_ray._providers.attachments import ANY_MODEL
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._values.content import fields_of
-from agentraft_ray._values.encoded_media import is_pixel_array, split_encoded
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray._values.content import encoded_files_in, fields_of, files_in
+from agentraft_ray._values.encoded_media import is_pixel_array, split_encoded, with_markers
 from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like, json_value
 from agentraft_ray.errors import InvalidFile, NonRetryableError
@@ -58,21 +60,41 @@ def labelled(files: dict[str, File]) -> list[str | File]:
     return [part for name, file in files.items() for part in (f"File {name}:", file)]
 
 
-def with_decoded_media(parts: Iterable[Any]) -> list[Any]:
-    """Return the parts of a prompt, with a file for any media that is encoded in their text."""
+def with_decoded_media(parts: Iterable[Any], ctx: StepContext, template: str = "") -> list[Any]:
+    """Return the parts of a prompt, with a file or a marker for media that is encoded in text.
+
+    A file is attached if it is a whole part or a whole value of the step, or is in the template.
+    """
+
+    @cache
+    def values() -> list[File]:
+        given = [ctx.task.goal, ctx.task.inputs, dict(ctx.outputs)]
+        return [*encoded_files_in(given), *files_in(given)]
+
+    def is_attached(file: File) -> bool:
+        if file in split_encoded(template) or file in values():
+            return True
+        warn_once(
+            "The prompt of the step %r has an encoded file within other text, which the model "
+            "sees only as a marker. To attach a file, pass it as an input of its own.",
+            ctx.step_name,
+        )
+        return False
+
     return [
         it
         for part in parts
-        for it in (split_encoded(part) if isinstance(part, str) else [part])
+        for it in (with_markers(part, is_attached) if isinstance(part, str) else [part])
         if it != ""
     ]
 
 
-async def with_loaded_files(prompt: Any) -> Any:
+async def with_loaded_files(prompt: Any, ctx: StepContext) -> Any:
     """Replace the documents in an agent's prompt with text, and with page images in memory."""
-    parts = with_decoded_media(prompt if isinstance(prompt, list | tuple) else [prompt])
+    is_list = isinstance(prompt, list | tuple)
+    parts = with_decoded_media(prompt if is_list else [prompt], ctx)
     if not any(isinstance(part, File) for part in parts):
-        return prompt
+        return parts if is_list else next(iter(parts), prompt)
     parts, documents = await runtime_threads.run(_documents_in, parts)
     contents = await loop_connections().files["agents"].load([*documents.values()], ANY_MODEL)
     for at, content in reversed(list(zip(documents, contents, strict=True))):
@@ -110,9 +132,11 @@ def prompt_of(ctx: StepContext) -> str:
     text = "\n".join(
         [text, *(it if isinstance(it, str) else read_text(it) for it in labelled(files))]
     )
-    if encoded := split_encoded(text)[1:]:
-        raise _not_text("Every value", encoded[0])
-    return text
+    parts = with_decoded_media([text], ctx)
+    for part in parts:
+        if isinstance(part, File):
+            raise _not_text("Every value", part)
+    return "".join(parts)
 
 
 def _not_text(subject: str, file: object) -> InvalidFile:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from agentraft_ray._prompts.schemas import (
@@ -64,10 +64,10 @@ class OutputFormat:
         verdict = self._verifier.rejection_of(data, may_be_empty=True, is_parsed=True)
         return "" if verdict is None else verdict.reasoning
 
-    def parse(self, reply: str, prompt: str) -> Any:
+    def parse(self, reply: str, prompt: str, row: Sequence[str] = ()) -> Any:
         """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
         answer = without_reasoning(
-            reply, prompt, is_text=not self.instructions, has_answer=_JSON_START.match
+            reply, prompt, row=row, is_text=not self.instructions, has_answer=_JSON_START.match
         )
         if answer is None:
             raise OutputRejected("The reply has reasoning, but no answer.", output=reply)

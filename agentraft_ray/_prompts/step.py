@@ -23,6 +23,7 @@ from agentraft_ray._prompts.retries import (
     correction_by_reviewers,
     resampling_for,
 )
+from agentraft_ray._prompts.row_text import row_texts
 from agentraft_ray._prompts.servers import Servers
 from agentraft_ray._prompts.template import (
     check_attached,
@@ -221,7 +222,7 @@ def llm(
         votes = isinstance(ctx.host, RunningStep) and ctx.host.votes
         name = ctx.voter or default
         sender = _sender(prepare, name, ctx.voters, purpose, grows=max_tokens is None, votes=votes)
-        parts = await _parts_of(prompt, ctx)
+        parts = unhinted = await _parts_of(prompt, ctx)
         text = _text_of(parts)
         filled = render_system(system, prompt, ctx) if system else ""
         # The description of the output is no template.
@@ -234,7 +235,8 @@ def llm(
         send = _bound(sender.ask, parts, retry)
         with _untimed_model_waits(ctx):
             reply = await ctx.call(send, sent, text, name=name, kind="model")
-        data = read(reply)
+        row = await row_texts(reply, [filled, *unhinted], system, prompt) if output is str else []
+        data = read(reply, row)
         return data if output is str else _validated(data, declared, ctx)
 
     named = models if default is None else (default,)
@@ -310,9 +312,11 @@ def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
     return value
 
 
-def _data_in(form: OutputFormat, prompt: str, ctx: StepContext, reply: str) -> Any:
+def _data_in(
+    form: OutputFormat, prompt: str, ctx: StepContext, reply: str, row: Sequence[str] = ()
+) -> Any:
     """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
-    data = form.parse(reply, prompt)
+    data = form.parse(reply, prompt, row)
     check_escapes(data, prompt, ctx)
     return data
 
@@ -390,7 +394,7 @@ async def _parts_of(prompt: str | PromptFunction, ctx: StepContext) -> _Parts:
         )
     if isinstance(given, str):
         check_attached(given, ctx)
-    return with_decoded_media(parts)
+    return with_decoded_media(parts, ctx, prompt if isinstance(prompt, str) else "")
 
 
 async def _reply(

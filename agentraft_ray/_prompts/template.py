@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from pathlib import PurePath
 from typing import Any
 
-from agentraft_ray._prompts.inputs import labelled, written
+from agentraft_ray._prompts.inputs import labelled, with_decoded_media, written
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -52,6 +52,7 @@ def placeholders_of(prompt: object, system: object) -> tuple[str, ...]:
 def render_system(system: str, prompt: object, ctx: StepContext) -> str:
     """Fill in the system prompt that accompanies `prompt`, or raise NonRetryableError."""
     parts = render(system, ctx, needs_input=isinstance(prompt, str) and not names_in(prompt))
+    parts = with_decoded_media(parts, ctx)
     for part in parts:
         if isinstance(part, File):
             raise NonRetryableError(

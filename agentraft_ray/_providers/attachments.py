@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import itertools
 import shlex
 import threading
@@ -16,9 +17,9 @@ from agentraft_ray._providers.models import FileLimits
 from agentraft_ray._providers.registry import PROVIDERS, VLLM
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray._values.encoded_media import split_encoded
+from agentraft_ray._values.encoded_media import with_markers
 from agentraft_ray._values.file import File, attached_file, is_text, read_parts
-from agentraft_ray._values.mail import MailFile
+from agentraft_ray._values.mail import MailFile, is_mail
 from agentraft_ray._values.media_types import EXTENSIONS, MAIL, PDF, TEXT, Attachment, has_pages
 from agentraft_ray.errors import InvalidFile
 
@@ -119,7 +120,12 @@ _cached_parts = cached(
 
 def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
     try:
-        for inner in split_encoded(part) if isinstance(part, str) else [attached_file(part)]:
+        if isinstance(part, str):
+            # The sender of a mail may have pasted a scan instead of attaching it.
+            parts = with_markers(part, lambda _: is_mail(io.BytesIO(outer.read())))
+        else:
+            parts = [attached_file(part)]
+        for inner in parts:
             yield from [inner] if isinstance(inner, str) else unpacked(inner)
     except InvalidFile as error:
         name = "an encoded file" if isinstance(part, str) else f"the attachment {part.name!r}"

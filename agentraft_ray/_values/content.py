@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._values.encoded_media import split_encoded
+from agentraft_ray._values.encoded_media import split_encoded, whole_files
 from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like
 
@@ -101,9 +101,8 @@ def texts_in(value: Any) -> set[str]:
 
 
 def encoded_files_in(value: Any) -> list[File]:
-    """Return the media that the strings within `value` hold in base64."""
-    parts = (part for text in sorted(texts_in(value)) for part in split_encoded(text))
-    return [part for part in parts if isinstance(part, File)]
+    """Return the media of the strings within `value` that are wholly a file in base64."""
+    return [file for text in sorted(texts_in(value)) for file in whole_files(text)]
 
 
 def files_in(value: Any, kinds: tuple[type[Any], ...] = FILE_TYPES) -> list[File]:

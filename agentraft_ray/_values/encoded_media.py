@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from agentraft_ray._values.file import File
@@ -17,6 +17,8 @@ _DATA_URL = re.compile(r"data:[\w/.+;=-]*;base64,\Z")
 _MAX_PREFIX_CHARS = 200
 _BASE64 = re.compile(rf"((?:{_DIGIT}{{20,76}}{_LINE_END})*+)({_DIGIT}*+)(={{0,2}})")
 _DECORATION = re.compile("font|icon")
+_BEFORE_FILE = re.compile(r"\W*(?:b['\"])?")  # A table may hold the repr of bytes.
+_AFTER_FILE = re.compile(r"\s*[^\s<>]*\s*")  # The last digits may be damaged, or stay in the text.
 _MIN_CHARS = 80  # A shorter image is a placeholder of one pixel.
 _MIN_OTHER_BYTES = 1_000  # The signature of MP3 is so short that keys have it by chance.
 _MIN_PIXELS = 768
@@ -45,6 +47,36 @@ def split_encoded(text: str) -> list[str | File]:
             # A short last line without padding may be the next word, so it stays in the text.
             end = found.start(2) if not found[3] and not _RUN.match(found[2]) else searched
     return [*parts, text[end:]]
+
+
+def whole_files(text: str) -> list[File]:
+    """Return the encoded files of a text that consists of nothing else, or []."""
+    *parts, rest = split_encoded(text)
+    gaps = [part for part in parts if isinstance(part, str)]
+    if parts and all(map(_BEFORE_FILE.fullmatch, gaps)) and _AFTER_FILE.fullmatch(str(rest)):
+        return [part for part in parts if isinstance(part, File)]
+    return []
+
+
+def with_markers(text: str, is_attached: Callable[[File], bool]) -> list[str | File]:
+    """Return `split_encoded`, with a marker such as ``<image/png file>`` for a file within text.
+
+    Such a file, like the icon of a web page, is kept only if `is_attached` returns True.
+    """
+    parts = split_encoded(text)
+    if len(parts) == 1 or whole_files(text):
+        return parts
+    found: list[str | File] = []
+    texts: list[str] = []
+    for part in parts:
+        if isinstance(part, str):
+            texts.append(part)
+        elif is_attached(part):
+            found += ["".join(texts), part]
+            texts = []
+        else:
+            texts.append(f"<{part.media_type} file>")
+    return [*found, "".join(texts)]
 
 
 def _decoded(text: str) -> bytes:

@@ -205,7 +205,7 @@ class AgentRun:
 
     async def prepared(self, prompt: Any) -> Any:
         """Return a prompt with the content of its files, and with any hint."""
-        return await self._hinted(await with_loaded_files(prompt))
+        return await self._hinted(await with_loaded_files(prompt, self.ctx))
 
     async def _hinted(self, prompt: Any) -> Any:
         """Add the hint and the step's effects to a prompt, if the model's requests bypass HTTP.

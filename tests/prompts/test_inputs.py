@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import datetime as dt
 import io
 import json
@@ -102,7 +103,7 @@ def test_media_type_is_detected(data: bytes, extension: str) -> None:
 )
 async def test_unknown_file_type_is_rejected(data: bytes) -> None:
     with pytest.raises(NonRetryableError, match=r"unsupported type|is empty"):
-        await with_loaded_files(prompt_parts(context({"ticket": {"files": (data,)}})))
+        await with_loaded_files(prompt_parts(ctx := context({"ticket": {"files": (data,)}})), ctx)
 
 
 @pytest.mark.parametrize("value", [PDF, {"pages": [PDF]}, {PDF}, {PDF: 1}], ids=range(4))
@@ -115,8 +116,18 @@ async def test_referenced_files_are_read_and_checked(tmp_path: Path) -> None:
     for name, data in {"a.pdf": form("1"), "b.txt": b"Paid", "cut.pdf": PDF}.items():
         (tmp_path / name).write_bytes(data)
     scan, note, cut = map(File, sorted(tmp_path.iterdir()))
-    goal, page, text = await with_loaded_files(["Go", scan, note])
+    goal, page, text = await with_loaded_files(["Go", scan, note], context({}))
     assert (goal, page.media_type, text) == ("Go", "image/jpeg", "Paid")
     assert prompt_of(context({"note": note})).endswith("File note:\nPaid")
     with pytest.raises(NonRetryableError, match="corrupt"):
-        await with_loaded_files([cut])
+        await with_loaded_files([cut], context({}))
+
+
+async def test_agent_receives_a_marker_for_a_file_within_text() -> None:
+    url = f"data:application/pdf;base64,{base64.b64encode(form('1')).decode()}"
+    ctx = context({"page": f'<a href="{url}">Form</a>'})
+    expected = 'Go\npage: <a href="<application/pdf file>">Form</a>'
+    assert prompt_of(ctx) == expected
+    assert await with_loaded_files(prompt_parts(ctx), ctx) == [expected]
+    with pytest.raises(NonRetryableError, match="must be text"):
+        prompt_of(context({"scan": url}))

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BaseModel, Field, NaiveDatetime, create_mod
 
 from agentraft_ray import (
     Budget,
+    File,
     MockVerifier,
     Pipeline,
     Price,
@@ -370,6 +371,60 @@ async def test_reasoning_that_the_prompt_requests_is_kept(server: ModelServer) -
     reply = "<reasoning>It is short.</reasoning> Accept it."
     result = await run(server, Reply(text=reply), output=str, prompt="Use <reasoning>. {text}")
     assert result.output == reply
+
+
+async def answer_to(server: ModelServer, row: Any, reply: str, prompt: Any = "Do: {text}") -> Any:
+    server.script = lambda _: Reply(text=reply)
+    step = Step("s", llm(prompt, model="openai:a", base_url=server.base_url("openai")))
+    async with wrap(step, verifier=MockVerifier(), store="memory", max_retries=0) as coordinator:
+        result = await coordinator.run(Task("", {"text": row}))
+    return result.output if result.success else result.error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "form",
+    [
+        "<think>\n{}\n</think>\n{}",
+        "<think> {} </think> {}",
+        "[THINK]{}[/THINK]{}",
+        "<|begin_of_thought|>{}<|end_of_thought|>{}",
+        "<|channel|>analysis<|message|>{}<|end|><|channel|>final<|message|>{}<|return|>",
+    ],
+)
+async def test_text_of_the_row_is_not_reasoning(server: ModelServer, form: str) -> None:
+    row = form.format("Half of 18", "Nine")
+    answer = form.format("La moitié de 18", "Neuf")
+    own = form.removesuffix("<|return|>").format("I must translate", "")
+    assert await answer_to(server, row, answer) == answer
+    assert await answer_to(server, row, own + answer) == answer
+    assert await answer_to(server, {"turns": [row]}, answer) == answer
+    assert await answer_to(server, File(row.encode()), answer) == answer
+    assert await answer_to(server, "", answer, lambda _: f"Translate: {row}") == answer
+    assert "cannot be told" in await answer_to(server, row, f"{answer}\nOr: {answer}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("row", "reply", "expected"),
+    [
+        ("Half\n</think>\nNine", "Moitié\n</think>\nNeuf", "Moitié\n</think>\nNeuf"),
+        ("<think>a</think>b", "Hm.\n</think>\n<think>c</think>d", "<think>c</think>d"),
+        ("<think>a</think>b", "Hm.</think><think>c</think>d", "<think>c</think>d"),
+        ("Q: <think>a</think>b", "<think>Hm.</think>F: <think>c</think>d", "F: <think>c</think>d"),
+        ("Why is </think> shown, and `<think>` not?", "<think>Hm.</think>A bug", "A bug"),
+        ("[THINK]a[/THINK]b", "<think>Hm.</think>[THINK]c[/THINK]d", "[THINK]c[/THINK]d"),
+    ],
+)
+async def test_own_reasoning_is_told_from_the_row(
+    server: ModelServer, row: str, reply: str, expected: str
+) -> None:
+    assert await answer_to(server, row, reply) == expected
+
+
+async def test_reasoning_in_tags_of_the_template_is_removed(server: ModelServer) -> None:
+    prompt = "Start with <think>your steps</think>. {text}"
+    assert await answer_to(server, "Half of 18", "<think>Hm.</think>9", prompt) == "9"
 
 
 CONTEXT = StepContext(

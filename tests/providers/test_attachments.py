@@ -267,6 +267,52 @@ async def test_voters_and_judge_share_one_conversion() -> None:
     ] * 3
 
 
+URL = f"data:image/bmp;base64,{base64.b64encode(picture('plum', kind='BMP')).decode()}"
+PAGE = f'<p>Roses</p><img src="{URL}"><p>Water well.</p>'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("prompt", "value", "images"),
+    [
+        ("{value}", PAGE, 0),
+        ("{value}", PAGE[:400], 0),
+        ("{value}", {"pages": [PAGE]}, 0),
+        ("{value}", File(PAGE.encode()), 0),
+        ("{value}", f"See {URL.partition(',')[2]} for the logo.", 0),
+        (lambda ctx: f"Rate {ctx.task.inputs['value'][:400]}", PAGE, 0),
+        ("Read {value} now.", f" {URL}\n", 1),
+        ("{value}", {"scans": [URL], "note": "Paid"}, 1),
+        (lambda ctx: f"Read {ctx.task.inputs['value']} now.", URL, 1),
+        (lambda _: f"Read {URL} now.", picture("plum", kind="BMP"), 1),
+    ],
+    ids=range(10),
+)
+async def test_only_a_whole_value_is_attached(prompt: Any, value: Any, images: int) -> None:
+    def reply(request: Any) -> Reply:
+        is_judge = request.model == "judge"
+        return Reply(verdict={"verdict": "PASS", "confidence": 1}) if is_judge else Reply(text="Ok")
+
+    async with ModelServer(reply) as server:
+        address = server.base_url("openai")
+        step = Step("read", llm(prompt, model="openai:a", base_url=address))
+        judge = LLMVerifier(provider="openai", model="judge", base_url=address)
+        async with wrap(step, verifier=judge, store="memory") as coordinator:
+            (await coordinator.run(Task("Read", {"value": value}))).raise_for_error()
+    assert [len(images_in(request)) for request in server.requests] == [images] * 2
+    assert all(URL[30:90] not in request.user for request in server.requests)
+    assert images or "<image/bmp file>" in server.requests[0].user
+
+
+async def test_system_prompt_has_no_encoded_file() -> None:
+    async with ModelServer(lambda _: Reply(text="Ok")) as server:
+        read = llm("Go", system="{page}", model="openai:a", base_url=server.base_url("openai"))
+        async with wrap(Step("read", read), store="memory") as coordinator:
+            assert (await coordinator.run(Task("", {"page": PAGE}))).success
+            assert "must be text" in (await coordinator.run(Task("", {"page": URL}))).error
+    assert "<image/bmp file>" in server.requests[0].system
+
+
 async def test_forwarded_mail_is_unpacked() -> None:
     async with ModelServer(lambda _: Reply(text="twelve")) as server:
         await ask(server, "openai:a", file=bytes(mail(mail(form("12"), b"tea;3"), picture("red"))))
@@ -284,7 +330,7 @@ SCAN = base64.encodebytes(picture("red")).decode()
     [
         SCAN,
         {"pages": [SCAN]},
-        f"![scan](data:image/png;base64,{SCAN})".encode(),
+        f"data:image/png;base64,{SCAN}".encode(),
         SCAN.replace("\n", "&#13;\n"),
         SCAN.replace("\n", "").replace("/", "\\/"),
         f"{SCAN[:40]}\n {SCAN[40:]}",

@@ -10,7 +10,7 @@ from agentraft_ray._serving.vllm.isolation import Isolation, Request
 
 
 def blamed(count: int, fatal: set[int], seed: int) -> tuple[set[int], int, int]:
-    """Send requests in rounds, and return the blamed requests and the counts of exits and rounds."""
+    """Send requests in rounds, and return the blamed requests and the exits and rounds."""
     isolation = Isolation()
     waiting = list(range(count))
     found = set()

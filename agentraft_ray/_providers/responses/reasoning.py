@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.errors import OutputRejected
 
 # Tags that open a model's reasoning, such as <think>, [THINK], ◁think▷, <seed:think> and
 # <|begin_of_thought|>.
@@ -30,6 +33,7 @@ def without_reasoning(
     reply: str,
     prompt: str = "",
     *,
+    row: Sequence[str] = (),
     is_text: bool = False,
     has_answer: Callable[[str], object] = lambda _: False,
 ) -> str | None:
@@ -41,30 +45,87 @@ def without_reasoning(
     Args:
         reply: The model's text.
         prompt: The text that the model may be quoting.
+        row: The texts of the row, which are never removed if the reply repeats their tags.
         is_text: Whether the answer is free text, for which a prompt may request tags such as
             ``<analysis>``.
         has_answer: Returns True if the text before a closing tag is already the answer.
+
+    Raises:
+        OutputRejected: The model's own reasoning cannot be told from the row's text.
     """
     opening = _OPENING.match(reply)
     if channel := _CHANNEL.match(reply):
         if ends := list(_ANSWER_CHANNEL.finditer(reply)):
-            return _CONTROL.sub("", reply[ends[-1].end() :])
+            end = ends[0] if _count(ends[-1][0], row) else ends[-1]
+            return _answer(reply, end[0], _without_control(reply[end.end() :], row), row)
         return None if "<" in channel[0] else reply
     if opening and (
         opening["own"] or not is_text or (opening[1] in _AMBIGUOUS and opening[1] not in prompt)
     ):
         tag = opening[1]
         closing = tag.replace("begin", "end") if "begin" in tag else f"{tag[0]}/{tag[1:]}"
-        end = re.compile(re.escape(closing), re.IGNORECASE).search(reply, opening.end())
-        return reply[end.end() :] if end else None
-    if (end := _CLOSING.search(reply)) is None:
+        found = re.compile(re.escape(closing), re.IGNORECASE).search(reply, opening.end())
+        return _answer(reply, closing, reply[found.end() :], row) if found else None
+    if (found := _CLOSING.search(reply)) is None:
         return reply
-    before = reply[: end.start()]
-    tag = end[0]
-    after = reply[end.end() :]
+    before = reply[: found.start()]
+    tag = found[0]
     is_quoted = (
         tag.replace("/", "") in before
-        or (tag in prompt and not before.endswith("\n"))
-        or _MENTION.match(f"{before[-2:]}\0{after[:1]}")
+        or (tag in prompt and not before.endswith("\n") and not _count(tag, row))
+        or _is_mention(found)
     )
-    return reply if is_quoted or has_answer(before) else _CONTROL.sub("", after)
+    if is_quoted or has_answer(before):
+        return reply
+    return _answer(reply, tag, _without_control(reply[found.end() :], row), row)
+
+
+def _answer(reply: str, closing: str, rest: str, row: Sequence[str]) -> str:
+    """Return `rest`, which follows the first closing tag, unless the row may have that block."""
+    if not (in_row := _count(closing, row)):
+        return rest
+    in_reply = len(_occurrences(closing, reply))
+    if in_reply <= in_row:
+        warn_once(
+            "A reply starts with a block that ends in %s, which is kept because its row has that "
+            "tag too. If it is the model's own reasoning, use a typed output.",
+            closing,
+        )
+        return reply
+    # The first block may also be a copy of the row's, as in a request for two variants.
+    may_be_copy = any(without_reasoning(text) != text for text in row)
+    has_second_block = _OPENING.match(rest) or _CHANNEL.match(rest)
+    if in_reply == in_row + 1 and (has_second_block or not may_be_copy):
+        return rest
+    raise OutputRejected(
+        f"The reply has more {closing} tags than its row, so its reasoning cannot be told from "
+        "the row's text. Use a typed output.",
+        hint="Reply only with the requested text, without reasoning of your own.",
+        output=reply,
+    )
+
+
+def _count(closing: str, row: Sequence[str]) -> int:
+    """Return the number of closing tags in the texts that do more than mention such tags."""
+    count = 0
+    for text in row:
+        closings = _occurrences(closing, text)
+        if not all(map(_is_mention, closings + _occurrences(closing.replace("/", ""), text))):
+            count += len(closings)
+    return count
+
+
+def _occurrences(tag: str, text: str) -> list[re.Match[str]]:
+    return list(re.finditer(re.escape(tag), text, re.IGNORECASE))
+
+
+def _is_mention(tag: re.Match[str]) -> bool:
+    before = tag.string[max(0, tag.start() - 2) : tag.start()]
+    return bool(_MENTION.match(f"{before}\0{tag.string[tag.end() : tag.end() + 1]}"))
+
+
+def _without_control(answer: str, row: Sequence[str]) -> str:
+    control = _CONTROL.search(answer)
+    if control is None or any(control[0].strip() in text for text in row):
+        return answer
+    return answer[: control.start()]
