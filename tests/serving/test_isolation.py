@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from agentraft_ray._serving.vllm.isolation import Isolation, Request
+from agentraft_ray._serving.vllm.isolation import Isolation, ServerRequest
 
 
 def blamed(count: int, fatal: set[int], seed: int) -> tuple[set[int], int, int]:
@@ -18,9 +18,11 @@ def blamed(count: int, fatal: set[int], seed: int) -> tuple[set[int], int, int]:
     while waiting:
         rounds += 1
         random.Random(seed + rounds).shuffle(waiting)
-        found |= {number for number in waiting if isolation.blame(Request(number), rounds)}
+        found |= {number for number in waiting if isolation.blame(ServerRequest(number), rounds)}
         waiting = [number for number in waiting if number not in found]
-        sent = [request for request in map(Request, waiting) if isolation.enter(request, rounds)]
+        sent = [
+            request for request in map(ServerRequest, waiting) if isolation.enter(request, rounds)
+        ]
         if any(request.content in fatal for request in sent):
             exits += 1
             isolation.record_exit("out of memory", rounds)
@@ -42,21 +44,21 @@ def test_only_fatal_requests_are_blamed(count: int, fatal: set[int], seed: int) 
 
 def test_new_requests_wait_for_a_suspect_but_not_forever() -> None:
     isolation = Isolation()
-    isolation.enter(Request("suspect"), 0)
+    isolation.enter(ServerRequest("suspect"), 0)
     isolation.record_exit("killed", 0)
-    assert isolation.enter(Request("long"), 1)
-    assert not isolation.enter(Request("suspect"), 2)
-    assert not isolation.enter(Request("new"), 3)
-    assert isolation.enter(Request("new"), 60)
+    assert isolation.enter(ServerRequest("long"), 1)
+    assert not isolation.enter(ServerRequest("suspect"), 2)
+    assert not isolation.enter(ServerRequest("new"), 3)
+    assert isolation.enter(ServerRequest("new"), 60)
 
 
 def test_record_serves_another_server_and_its_blame_expires() -> None:
     first, second = Isolation(), Isolation()
     for now_s in (0, 1):
-        assert not second.blame(Request("fatal"), now_s)
-        first.enter(Request("fatal"), now_s)
+        assert not second.blame(ServerRequest("fatal"), now_s)
+        first.enter(ServerRequest("fatal"), now_s)
         second.add(first.record_exit("killed", now_s))
-    assert second.blame(Request("fatal"), 2)
-    assert not second.blame(Request("fatal"), 3_600)
-    assert second.enter(Request("fatal"), 3_600)
-    assert not second.enter(Request("new"), 3_600)
+    assert second.blame(ServerRequest("fatal"), 2)
+    assert not second.blame(ServerRequest("fatal"), 3_600)
+    assert second.enter(ServerRequest("fatal"), 3_600)
+    assert not second.enter(ServerRequest("new"), 3_600)

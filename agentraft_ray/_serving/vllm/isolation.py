@@ -19,7 +19,7 @@ from cachetools import LRUCache
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["HELD", "Isolation", "Request", "ServerExit"]
+__all__ = ["HELD", "Isolation", "ServerExit", "ServerRequest"]
 
 HELD = VerifierFault(
     FaultKind.BUSY,
@@ -51,7 +51,7 @@ class ServerExit(msgspec.Struct, frozen=True):
 
 
 @dataclass(eq=False)
-class Request:
+class ServerRequest:
     """One call to a server.
 
     Attributes:
@@ -82,11 +82,11 @@ class Isolation:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._open: set[Request] = set()
+        self._open: set[ServerRequest] = set()
         self._suspects = LRUCache[str, _Suspect](_MAX_SUSPECTS)
         self._turn_until_s = -math.inf
 
-    def enter(self, request: Request, now_s: float) -> bool:
+    def enter(self, request: ServerRequest, now_s: float) -> bool:
         """Open a request if that exceeds no suspect's limit, and return whether it is open."""
         with self._lock:
             if self._suspects and not self._has_room(request, now_s):
@@ -94,7 +94,7 @@ class Isolation:
             self._open.add(request)
             return True
 
-    def _has_room(self, request: Request, now_s: float) -> bool:
+    def _has_room(self, request: ServerRequest, now_s: float) -> bool:
         suspect = self._suspects.get(request.digest)
         if suspect is None and now_s < self._turn_until_s:
             return False
@@ -105,14 +105,14 @@ class Isolation:
             self._turn_until_s = now_s + _TURN_S
         return has_room
 
-    def leave(self, request: Request, *, is_answered: bool) -> None:
+    def leave(self, request: ServerRequest, *, is_answered: bool) -> None:
         """Close a request. An answer clears it of suspicion."""
         with self._lock:
             self._open.discard(request)
             if is_answered and request.limit < math.inf:
                 self._suspects.pop(request.digest, None)
 
-    def linger(self, request: Request, now_s: float, for_s: float) -> None:
+    def linger(self, request: ServerRequest, now_s: float, for_s: float) -> None:
         """Keep a failed request open, because a server may report an error before it exits."""
         with self._lock:
             self._expire(now_s)
@@ -146,7 +146,7 @@ class Isolation:
     def _expire(self, now_s: float) -> None:
         self._open = {request for request in self._open if now_s < request.open_until_s}
 
-    def blame(self, request: Request, now_s: float) -> VerifierFault | None:
+    def blame(self, request: ServerRequest, now_s: float) -> VerifierFault | None:
         """Return the final fault of a request that has recently ended the server, or None."""
         with self._lock:
             suspect = self._suspects.get(request.digest) if self._suspects else None

@@ -49,6 +49,7 @@ from agentraft_ray._serving.vllm.command import (
     serve_environment,
 )
 from agentraft_ray._serving.vllm.isolation import HELD, Isolation, Request, ServerExit
+from agentraft_ray._serving.vllm.isolation import HELD, Isolation, ServerExit, ServerRequest
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.model_waits import around_model_waits
@@ -213,7 +214,7 @@ class SupervisedServer:
         content: object,
         send: Callable[[ServerClient, str], Awaitable[T | VerifierFault]],
     ) -> T | VerifierFault:
-        request = Request((settings.adapter_digest, content))
+        request = ServerRequest((settings.adapter_digest, content))
         if (fault := await self._enter(request)) is not None:
             return fault
         try:
@@ -226,7 +227,7 @@ class SupervisedServer:
         self.isolation.leave(request, is_answered=True)
         return result
 
-    async def _enter(self, request: Request) -> VerifierFault | None:
+    async def _enter(self, request: ServerRequest) -> VerifierFault | None:
         """Wait for the server and for the request's turn, or return the reason not to send it."""
         for _ in range(math.ceil(_HOLD_S / _POLL_S)):
             fault = self.isolation.blame(request, time.time()) or await self.ready()
@@ -235,7 +236,7 @@ class SupervisedServer:
             await asyncio.sleep(_POLL_S)
         return HELD
 
-    async def _explain(self, request: Request, fault: VerifierFault) -> VerifierFault:
+    async def _explain(self, request: ServerRequest, fault: VerifierFault) -> VerifierFault:
         """Return the fault of a failed request, once it is known whether the server exits."""
         self.isolation.linger(request, time.time(), _DYING_S)
         while not request.is_lost:
