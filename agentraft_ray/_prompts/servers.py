@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from agentraft_ray._providers import PROVIDERS, check_base_url
+from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.options import check_entry
 from agentraft_ray._providers.registry import server_address, split_model
 from agentraft_ray.errors import InvalidConfig
+
+T = TypeVar("T")
 
 ByModel = str | Mapping[str, str] | None
 """One value for all models, or values by ``provider:name`` or provider."""
@@ -20,7 +24,7 @@ class Servers:
     """The `base_url` and `api_key` arguments of `llm`."""
 
     base_url: ByModel
-    api_key: ByModel = field(repr=False)
+    api_key: ApiKey | Mapping[str, ApiKey] | None = field(repr=False)
 
     def __post_init__(self) -> None:
         for argument, entry in self._entries():
@@ -39,7 +43,7 @@ class Servers:
         """Return the URL for a model, or None for the SDK's default."""
         return _lookup(self.base_url, model)[1]
 
-    def key_of(self, model: str) -> str | None:
+    def key_of(self, model: str) -> ApiKey | None:
         """Return the key for a model, or None for the SDK's default."""
         return _lookup(self.api_key, model)[1]
 
@@ -83,7 +87,7 @@ class Servers:
         ]
 
 
-def _lookup(given: ByModel, model: str) -> tuple[str, str | None]:
+def _lookup(given: T | Mapping[str, T] | None, model: str) -> tuple[str, T | None]:
     """Return the entry that applies to a model, or "" for a single value, and its value."""
     if not isinstance(given, Mapping):
         return "", given

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import socket
 import sys
@@ -41,6 +42,7 @@ from agentraft_ray._providers import (
     base_url_in,
     generate,
 )
+from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions
@@ -90,7 +92,7 @@ def llm(
     candidates: int | None = None,
     options: Mapping[str, Any] | None = None,
     base_url: str | Mapping[str, str] | None = None,
-    api_key: str | Mapping[str, str] | None = None,
+    api_key: ApiKey | Mapping[str, ApiKey] | None = None,
     region: str | None = None,
     timeout_s: float = FLEX_TIMEOUT_S,
     engine: EngineOptions | Mapping[str, EngineOptions] | None = None,
@@ -139,11 +141,12 @@ def llm(
             whose server supports ``n`` and ``logprobs``, and a step without a vote.
         options: Further fields of the provider's request, such as ``{"service_tier": "flex"}``, or
             a dict of such fields by ``provider:name`` or provider. They count for the step's
-            version.
+            version, except ``{"stream": True}``, which only changes the transport.
         base_url: The URL of a compatible server, or a dict of URLs by ``provider:name`` or
             provider. Defaults to the SDK's environment variable.
         api_key: The key of one server, or such a dict. Defaults to the SDK's credentials, which
-            are never sent to another server that `base_url` names.
+            are never sent to another server that `base_url` names. For ``openai:`` models, a key
+            may be a sync or async function, which is called before each request.
         region: The AWS region, for Bedrock.
         timeout_s: The time limit of one request. The default of 900 seconds suits the flex tier.
             It grows in proportion if the default token limit is raised beyond 16,384.
@@ -247,7 +250,7 @@ def llm(
         "instructions": instructions,
         "format": form.request.schema_json,
         "model": default,
-        "options": json.dumps(own_options.entries, sort_keys=True) if options else None,
+        "options": own_options.version,
         "temperature": temperature,
         **({"candidates": candidates} if candidates else {}),
         "servers": servers.addresses(),

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._providers.api_keys import issued_keys
 from agentraft_ray._providers.attachments import Content, joined
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
 from agentraft_ray._providers.callers import allow_incomplete, called_provider
@@ -210,8 +211,8 @@ def without_secrets(text: str, config: ProviderConfig) -> str:
 
     Servers quote keys in error messages, and verdicts are stored in the log.
     """
-    for key in (config.api_key, *secrets_of(config.provider, os.environ)):
-        text = text.replace(key, "[key]") if key else text
+    for key in (config.api_key, *issued_keys, *secrets_of(config.provider, os.environ)):
+        text = text.replace(key, "[key]") if key and isinstance(key, str) else text
     return text
 
 

@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any, Protocol, TypeVar
 from urllib.parse import urlsplit
 
+from agentraft_ray._providers.api_keys import ApiKey, key_source
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits, Thinking
 from agentraft_ray._providers.output_limits import ends_in_loop
@@ -28,7 +29,7 @@ from agentraft_ray._util.model_errors import SHARED_CONTEXT_FULL
 from agentraft_ray._util.outages import http_response_of, model_fault, outage_of, requested_delay_s
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.media_types import Attachment
-from agentraft_ray.errors import ErrorType, VerifierUnavailable
+from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -41,6 +42,7 @@ __all__ = [
     "ProviderConfig",
     "ReplyFormat",
     "StopReason",
+    "completion_from",
     "completion_of",
     "fault_of",
     "is_shared_context_full",
@@ -113,7 +115,7 @@ class ProviderConfig:
 
     provider: str
     model: str
-    api_key: str | None = field(default=None, repr=False)
+    api_key: ApiKey | None = field(default=None, repr=False)
     region: str | None = None
     base_url: str | None = None
     temperature: float | None = 0.0
@@ -125,10 +127,24 @@ class ProviderConfig:
     client: ChatClient | None = field(default=None, repr=False)
     samples: int = 1  # The number of replies. Only OpenAI's format supports several.
 
+    def __post_init__(self) -> None:
+        if callable(self.api_key) and self.api != "openai_chat":
+            raise InvalidConfig(
+                f"api_key must be a string for {self.provider}, got a function. Only OpenAI's "
+                "client can renew a key."
+            )
+
     @cached_property
     def options(self) -> Any:
-        """The parsed `options_json`."""
-        return json.loads(self.options_json)
+        """The parsed `options_json`, without "stream", which each client sends in its own way."""
+        options = json.loads(self.options_json)
+        options.pop("stream", None)
+        return options
+
+    @cached_property
+    def is_streamed(self) -> bool:
+        """Whether the reply is requested as a stream."""
+        return bool(json.loads(self.options_json).get("stream"))
 
     @cached_property
     def is_third_party(self) -> bool:
@@ -187,8 +203,10 @@ class ProviderConfig:
             return self.base_url.rstrip("/") == url.rstrip("/")
         return provider.owns(self.base_url)
 
-    def key_for_sdk(self, environ: Mapping[str, str]) -> str | None:
+    def key_for_sdk(self, environ: Mapping[str, str]) -> Any:
         """Return the key for the provider's SDK, or None if it may find its own credentials."""
+        if callable(self.api_key):
+            return key_source(self.api_key)
         if self.api_key:
             return self.api_key
         secrets = secrets_of(self.provider, environ)
@@ -261,7 +279,11 @@ class Completion:
 
 def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
     """Convert a provider's response. A single tool call without text is the structured reply."""
-    response = interpret(wire, body)
+    return completion_from(interpret(wire, body), body)
+
+
+def completion_from(response: ModelResponse, body: Mapping[str, Any]) -> Completion:
+    """Like `completion_of`, for an interpreted response and its body or first event."""
     usage = response.usage or ModelUsage("", "", 0, 0)
     calls = [call.given for call in response.tool_calls]
     is_one_call = len(calls) == 1 and not response.text.strip() and isinstance(calls[0], dict)

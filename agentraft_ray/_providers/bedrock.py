@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Sequence
+import time
+from contextlib import closing
 from functools import cache, partial
 from typing import Any
 
@@ -22,6 +24,7 @@ from agentraft_ray._providers.base import (
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.prompt_cache import split_at
 from agentraft_ray._providers.registry import BEDROCK_REGION
+from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray._values.media_types import EXTENSIONS, PDF, Attachment
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -54,7 +57,7 @@ def _create_client(config: ProviderConfig) -> Any:
     core.register_component("data_loader", _descriptions())
     # boto3 would send the environment's bearer token to any server. A signature reveals no secret.
     signature = None if config.is_default_server(os.environ) else "v4"
-    if config.api_key is not None:
+    if isinstance(config.api_key, str):
         signature = "bearer"
         core.register_component("token_provider", _ApiKey(config.api_key))
     session = boto3.session.Session(region_name=config.region, botocore_session=core)
@@ -109,14 +112,26 @@ class BedrockClient:
         timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Converse request. The endpoint enforces `timeout_s`."""
-        response = await self.invoke(
-            "converse", _request(config, traits, system, user), "stopReason", config.endpoint
-        )
+        request = _request(config, traits, system, user)
+        if config.is_streamed:
+            events = await self._threads.run(self._read_stream, request, timeout_s)
+            return streamed_completion("converse", events)
+        response = await self.invoke("converse", request, "stopReason", config.endpoint)
         return (
             response
             if isinstance(response, VerifierFault)
             else read(partial(completion_of, "converse"), response, config.endpoint)
         )
+
+    def _read_stream(self, request: dict[str, Any], timeout_s: float) -> list[dict[str, Any]]:
+        deadline_s = time.monotonic() + timeout_s  # The SDK's timeout applies to each read.
+        events = []
+        with closing(self._sdk.converse_stream(**request)["stream"]) as stream:
+            for event in stream:
+                if time.monotonic() > deadline_s:
+                    raise TimeoutError(f"The reply did not end within {timeout_s:g} s.")
+                events.append(event)
+        return events
 
     async def invoke(
         self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+from contextlib import aclosing
 from functools import partial
 from typing import Any
 
@@ -14,6 +16,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
@@ -39,6 +42,13 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
     return GeminiClient(genai.Client(api_key=key, http_options=http), types)
 
 
+def _body_of(response: Any) -> dict[str, Any]:
+    body: dict[str, Any] = response.model_dump(by_alias=True, warnings=False)
+    if usage := body.get("usageMetadata"):  # The SDK's type lacks the tier that the body has.
+        usage["serviceTier"] = response.sdk_http_response.headers.get("x-gemini-service-tier")
+    return body
+
+
 class GeminiClient:
     """A wrapper around one `genai.Client`."""
 
@@ -60,12 +70,14 @@ class GeminiClient:
         settings = self._settings(config, traits).model_copy(
             update={"system_instruction": system or None}
         )
-        response = await self._sdk.aio.models.generate_content(
-            model=config.model, contents=contents, config=settings
-        )
-        body = response.model_dump(by_alias=True, warnings=False)
-        if usage := body.get("usageMetadata"):  # The SDK's type lacks the tier that the body has.
-            usage["serviceTier"] = response.sdk_http_response.headers.get("x-gemini-service-tier")
+        request = {"model": config.model, "contents": contents, "config": settings}
+        if config.is_streamed:
+            async with asyncio.timeout(timeout_s):  # The SDK's timeout applies to each read.
+                chunks = await self._sdk.aio.models.generate_content_stream(**request)
+                async with aclosing(chunks):
+                    events = [_body_of(chunk) async for chunk in chunks]
+            return streamed_completion("gemini", events)
+        body = _body_of(await self._sdk.aio.models.generate_content(**request))
         return read(partial(completion_of, "gemini"), body, config.endpoint)
 
     async def close(self) -> None:

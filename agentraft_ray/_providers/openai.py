@@ -7,7 +7,7 @@ it, with the same strict schema.
 from __future__ import annotations
 
 import base64
-from typing import Any
+from typing import Any, ClassVar
 
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
@@ -37,6 +37,7 @@ class OpenAIClient(SdkClient):
 
     path = "/chat/completions"
     wire = "openai_chat"
+    stream_fields: ClassVar = {"stream": True, "stream_options": {"include_usage": True}}
 
     async def send(
         self,

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from agentraft_ray._providers.base import merged
-from agentraft_ray._providers.registry import STEP_PROVIDERS, split_model
+from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
 from agentraft_ray.errors import InvalidConfig
 
 # The paths of the fields that `llm` controls, in lower case and without underscores.
@@ -24,7 +24,7 @@ _RESERVED = {
             "outputconfig.format outputconfig.textformat"
         ),
         "Use an agent for tools.": "tools toolchoice toolconfig",
-        "The step needs one whole reply.": "stream n candidatecount",
+        "The step needs one whole reply.": "n candidatecount",
         "Put the query into base_url.": "extraquery",
     }.items()
     for path in paths.split()
@@ -53,12 +53,29 @@ class RequestOptions:
                 )
             fields.update(fields.pop("extra_body", None) or {})
 
+    @property
+    def version(self) -> str | None:
+        """The options that can change a reply, as JSON, or None if there are none."""
+        entries = {
+            entry: kept
+            for entry, fields in self.entries.items()
+            if (kept := {name: value for name, value in fields.items() if name != "stream"})
+        }
+        return json.dumps(entries, sort_keys=True) if entries else None
+
     def json_of(self, model: str) -> str:
         """Return a model's options, which extend its provider's. Raises InvalidConfig."""
         provider = split_model(model)[0]
         options = dict[str, Any]()
         for entry in ("", provider, model):
             options = merged(options, self.entries.get(entry, {}))
+        if not isinstance(is_streamed := options.get("stream", False), bool):
+            raise InvalidConfig(f"options['stream'] must be a bool, got {is_streamed!r:.100}.")
+        if is_streamed and provider == VLLM:
+            raise InvalidConfig(
+                f"options must not contain 'stream' for {model!r}, whose server has no gateway. "
+                "For the step's other models, pass a dict by provider."
+            )
         for name, value in options.items():
             if (provider, name) == ("bedrock", "system") and isinstance(value, list):
                 continue

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from types import ModuleType
-from typing import Any
+from typing import Any, ClassVar
 from urllib.parse import parse_qsl
 from urllib.request import getproxies
 
 from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.hooks.event_streams import ServerSentEvents
 from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray._providers.responses import Wire
+from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.open_files import raise_open_file_limit
 from agentraft_ray.taxonomy import VerifierFault
 
@@ -21,6 +24,7 @@ class SdkClient:
 
     path: str
     wire: Wire
+    stream_fields: ClassVar[dict[str, Any]] = {"stream": True}
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
         provider = PROVIDERS[config.provider]
@@ -45,12 +49,19 @@ class SdkClient:
     ) -> Completion | VerifierFault:
         """Send a finished body. The SDK's typed methods would convert it and its response."""
         connect_s = min(timeout_s, config.limits.connect_timeout_s)
+        if config.is_streamed:
+            body = body | self.stream_fields
         body = merged(body, config.options)
         options = {
             "timeout": self._timeout_class(timeout_s, connect=connect_s),
             "headers": self._headers | body.pop("extra_headers", {}),
         }
-        content = await self._sdk.post(self.path, body=body, cast_to=bytes, options=options)
+        # The SDK's timeout applies to each read, so it does not limit a stream.
+        async with asyncio.timeout(timeout_s if config.is_streamed else None):
+            content = await self._sdk.post(self.path, body=body, cast_to=bytes, options=options)
+        if config.is_streamed and not content.lstrip().startswith(b"{"):  # A server may not stream.
+            events = list(ServerSentEvents().decode(content + b"\n\n"))
+            return streamed_completion(self.wire, events)
         return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
 
     async def close(self) -> None:

@@ -256,13 +256,51 @@ async def test_options_are_by_model_and_count_for_the_version(server: ModelServe
         {"openai:c": {"seed": 1}},
         {"openai": {}, "seed": 1},
         {"openai": {"max_completion_tokens": 9}},
-        {"anthropic": {"stream": True}},
+        {"anthropic": {"stream": "yes"}},
         {"openai": {"seed": object()}},
     ],
 )
 def test_invalid_options_fail_before_a_request(options: Any) -> None:
     with pytest.raises(InvalidConfig, match="options"):
         Step("read", llm("{goal}", options=options), vote=Vote(["openai:a", "anthropic:b"]))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_key_function_is_called_for_each_request(server: ModelServer, is_async: bool) -> None:
+    numbers = iter(range(9))
+
+    def token() -> str:
+        return f"token-{next(numbers)}"
+
+    async def async_token() -> str:
+        return token()
+
+    key = async_token if is_async else token
+    server.script = needing(5_000)
+    (await run(server, api_key=key)).raise_for_error()
+    sent = [request.headers["authorization"] for request in server.requests]
+    assert sent == ["Bearer token-0", "Bearer token-1"]
+
+    server.script = lambda it: Reply(status=401, message=f"{it.headers['authorization']} is wrong")
+    judge = LLMVerifier(model="openai:a", base_url=server.base_url("openai"), api_key=key)
+    async with wrap(
+        Step("greet", lambda _: "Hello"), verifier=judge, store="memory"
+    ) as coordinator:
+        assert "Bearer [key]" in str((await coordinator.run(Task("Greet"))).waiting_for)
+
+
+def test_key_function_needs_the_client_of_openai() -> None:
+    with pytest.raises(InvalidConfig, match="api_key must be a string for anthropic"):
+        llm("{goal}", model="anthropic:a", api_key=lambda: "key")
+
+
+async def test_stop_reason_error_is_an_outage(server: ModelServer) -> None:
+    server.script = lambda _: Reply(text="", stop="error")
+    step = Step("read", llm("{goal}", model="openai:a", base_url=server.base_url("openai")))
+    async with wrap(step, store="memory", outage_timeout_s=0) as coordinator:
+        result = await coordinator.run(Task("Greet"))
+    assert result.status == "waiting"
+    assert "stop reason 'error'" in str(result.waiting_for)
 
 
 async def test_azure_url_keeps_its_query(server: ModelServer) -> None:

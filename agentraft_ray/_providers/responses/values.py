@@ -204,6 +204,13 @@ class ModelResponse:
     has_thinking: bool = False
     thinking: str = field(default="", compare=False)
 
+    def __post_init__(self) -> None:
+        if self.reason == "error" and self.error is None:  # The server has failed, not the model.
+            error = ResponseError(
+                "The server ended the reply with stop reason 'error'.", code="500"
+            )
+            object.__setattr__(self, "error", error)
+
     @property
     def stop(self) -> StopReason:
         """The class of the stop reason. A response that a guardrail only masked is complete."""

@@ -34,6 +34,7 @@ from agentraft_ray._providers import (
     ran_out_thinking,
     without_secrets,
 )
+from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content, attached_tokens, joined, text_in
 from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
@@ -147,7 +148,7 @@ class LLMVerifier(ThresholdVerifier):
         model: The model's name, or ``provider:name`` as in `llm`. Defaults to the provider's entry
             in `DEFAULT_MODELS`, which is never requested from another server.
         api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
-            another server that `base_url` names.
+            another server that `base_url` names. As in `llm`, it may be a function.
         region: The AWS region, for Bedrock.
         temperature: The sampling temperature, or None to use the provider's default.
         max_tokens: The limit on output tokens per call.
@@ -184,7 +185,7 @@ class LLMVerifier(ThresholdVerifier):
         *,
         provider: str | None = None,
         model: str | None = None,
-        api_key: str | None = None,
+        api_key: ApiKey | None = None,
         region: str | None = None,
         temperature: float | None = 0.0,
         max_tokens: int = 400,
@@ -248,7 +249,8 @@ class LLMVerifier(ThresholdVerifier):
         self._api_key = api_key
         self._temperature = temperature
         options_json = _options_json(options, f"{provider}:{self.model}", complete_fn)
-        self._options = f", options={digest(options_json.encode()).hex()}" if options else ""
+        version = RequestOptions(json.loads(options_json)).version
+        self._options = f", options={digest(version.encode()).hex()}" if version else ""
         self._max_tokens = max_tokens + thinking_budget(json.loads(options_json))
         self._complete_fn = complete_fn
         self._context_chars = context_chars
@@ -558,6 +560,8 @@ class LLMVerifier(ThresholdVerifier):
         return self._max_tokens if self._complete_fn is not None else output_limit(config)
 
     def _read(self, completion: Completion) -> Judgement | ParseFailure | VerifierFault:
+        if completion.response is not None and completion.response.reason == "error":
+            return VerifierFault(FaultKind.SERVER_ERROR, completion.detail, self._source)
         kind = completion.stop.fault
         if kind is not None:
             return VerifierFault(
