@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -37,6 +37,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
 from agentraft_ray.cluster._fleet import Fleet, require_models, use_fleet
+from agentraft_ray.cluster._shortage import describe_shortage
 from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import (
@@ -413,7 +414,11 @@ class Cluster:
         client = Client(self._store, self.cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
         check = None if is_prepared else partial(self._prepare, compiled)
-        connection = ClusterConnection(self._client, compiled, client, join, check)
+
+        def shortage() -> Coroutine[Any, Any, str]:
+            return describe_shortage(self._client.controller, self._deployment.fleet, compiled)
+
+        connection = ClusterConnection(self._client, compiled, client, join, check, shortage)
         return Coordinator(compiled, client, connection, on_event, rewrap)
 
     # --- The deployment ---

@@ -82,7 +82,9 @@ class ClusterConnection:
         client: Client,
         join: Callable[[], Coordinator],
         check: Callable[[], Coroutine[Any, Any, None]] | None,
+        shortage: Callable[[], Coroutine[Any, Any, str]],
     ) -> None:
+        self._shortage = shortage
         self._check = check  # None once the code has been checked.
         self._client = client
         # A picklable function that recreates this coordinator in another process.
@@ -232,6 +234,10 @@ class ClusterConnection:
         if self._check is not None:
             await self.call(self._check())
             self._check = None
+
+    async def shortage(self) -> str:
+        """Return the resource for which a step or model is waiting, or "" if none is known."""
+        return await self.call(self._shortage())
 
     def follows(self, run_id: str) -> bool:
         """Return True if this connection is currently following the run."""

@@ -124,6 +124,10 @@ class ControllerActor(ControlledActor):
             await self._save({name: source_digest(name) or sources[name] for name in new})
         return sorted(name for name in sources if sources[name] != self._saved.sources[name])
 
+    async def starved_groups(self) -> list[str]:
+        """Return the worker groups whose steps are waiting for a node."""
+        return [group for group, pool in self._groups.items() if pool.is_starved]
+
     async def finish_runs(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the active runs. The caller may still abandon the shutdown."""
         await self._restored.wait()

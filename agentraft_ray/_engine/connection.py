@@ -63,6 +63,9 @@ class ManagerConnection(Protocol):
     async def check_code(self) -> None:
         """Raise InvalidConfig if steps would run with other code than this process has."""
 
+    async def shortage(self) -> str:
+        """Return the resource for which a step or model is waiting, or "" if none is known."""
+
     def follows(self, run_id: str) -> bool:
         """Return True if a caller of this connection is waiting for the run."""
 

@@ -280,6 +280,14 @@ class CompiledPipeline:
         )
 
     @property
+    def has_only_templates(self) -> bool:
+        """True if every step is an undecorated `llm` template, and therefore has no effects."""
+        return all(
+            step.prompt is not None and step.prompt is step.fn and step.prompt.function is None
+            for step in self.pipeline.block
+        )
+
+    @property
     def own_verifiers(self) -> tuple[Verifier, ...]:
         """The verifiers that are set on individual steps."""
         return tuple(

@@ -74,6 +74,7 @@ _BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concur
 _TICK_S = 0.5
 # A driver writes after this time without a change. It then reports a full store itself, even if
 # only the coordinators of a cluster have other writes pending.
+_SHORTAGE_S = 2.0
 _PROBE_S = 30.0
 _ADMISSION_POLL_S = 0.1
 # A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
@@ -145,6 +146,7 @@ class BatchDriver:
         self._table = table
         self._head = head
         self._on_head = on_head
+        self._shortage = ""
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._version = version
         self._generations = Generations(coordinator, table, version, self._budget)
@@ -238,7 +240,12 @@ class BatchDriver:
                 return
 
     async def _supervised(self, work: Awaitable[None]) -> None:
-        loops = (self._admit_queued(), self._watch(), self._continue_decided())
+        loops = (
+            self._admit_queued(),
+            self._watch(),
+            self._watch_resources(),
+            self._continue_decided(),
+        )
         tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *loops)]
         try:
             with (
@@ -464,7 +471,7 @@ class BatchDriver:
         rule = self._concurrency
         if head.has_effects:
             rule.note_effect()
-        head.pace = (rule.limit, rule.bottleneck)
+        self._note_pace(head)
         for position in positions:
             entry = transaction.get(position)
             work = self._rows.get(position)
@@ -481,7 +488,7 @@ class BatchDriver:
             verdict = admit(head, entry, self._version.id)
             if verdict == "wait":
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
-                head.pace = (rule.limit, "canary" if is_canary else "budget")
+                head.pace = (rule.limit, "canary" if is_canary else "budget", "")
                 break
             code = entry.code or self._version.code
             answers[position] = (
@@ -697,6 +704,22 @@ class BatchDriver:
                 await self._pause_if_breaker_stays_open()
             if self._on_head is not None:
                 self._on_head(self._head)
+
+    async def _watch_resources(self) -> None:
+        """While no row ends, record the resource for which the rows are waiting."""
+        while True:
+            ended = self._head.ended
+            await asyncio.sleep(_SHORTAGE_S)
+            is_stalled = self._head.ended == ended
+            shortage = await self._coordinator.connection.shortage() if is_stalled else ""
+            if shortage != self._shortage:
+                self._shortage = shortage
+                self._head = await self._table.change_head(self._note_pace)
+
+    def _note_pace(self, head: Head) -> None:
+        rule = self._concurrency
+        bottleneck = "resources" if self._shortage else rule.bottleneck
+        head.pace = (rule.limit, bottleneck, self._shortage)
 
     async def _parked(self) -> tuple[list[_Work], bool]:
         """Return the rows marked as running whose runs are in fact waiting.

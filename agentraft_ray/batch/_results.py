@@ -115,7 +115,7 @@ class BatchStatus:
             remain. Otherwise "finished", even if rows have failed.
         pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
             continue until an error, such as an invalid API key, is fixed.
-        reason: Why the batch is paused or interrupted, or "".
+        reason: Why the batch is paused, interrupted or waiting for a node, or "".
         redacted_reason: The reason without the last failure, which may quote a row.
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
@@ -147,6 +147,7 @@ class BatchStatus:
         bottleneck: Why a running batch does not run more rows at once, or None. "ramp_up": the
             limit is still growing. "overload": calls were refused or timed out. "latency": more
             rows only made each row slower. "input": rows are not read and started fast enough.
+            "resources": no node has room for a step or model, which `reason` names.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
         updated_at: When it last changed or was running, in seconds since the epoch.

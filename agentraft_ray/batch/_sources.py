@@ -31,6 +31,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import has_pages, type_by_name
 from agentraft_ray.batch._arrow_streams import open_stream
 from agentraft_ray.batch._input_files import InputFile, list_files
+from agentraft_ray.batch._json_arrays import array_items, starts_array
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -244,6 +245,11 @@ def _json_shape(file: InputFile) -> Literal["empty", "one_line", "lines", "docum
     return "document"
 
 
+def _is_array(file: InputFile) -> bool:
+    with _reporting_damage(file), _open_text(file) as text:
+        return starts_array(text)
+
+
 def _are_json_lines(files: list[InputFile]) -> bool:
     """Return whether files named .json are the shards of a table, as Spark and Ray write them."""
     are_compressed = all(_is_compressed(file.name) for file in files)
@@ -272,17 +278,20 @@ def _open_files(url: str, reads: _Reads) -> Source:
     ambiguous = [file for file in files if _suffix(file.name) == ".json"]
     # Plain JSON files among other documents are documents too.
     shards = [file for file in ambiguous if not unknown or _is_compressed(file.name)]
-    if not _are_json_lines(shards):
+    is_named = len(files) == 1 and url.endswith(files[0].name)
+    # In a folder, an array is one of several documents.
+    is_array = is_named and bool(ambiguous) and _is_array(files[0])
+    if not (is_array or _are_json_lines(shards)):
         unknown += [file.name for file in ambiguous]
     if unknown:
         # A single file such as "rows.xlsx" is meant as a table.
-        is_table = url.endswith(unknown[0]) and len(files) == 1 and not has_pages(type_by_name(url))
+        is_table = is_named and not has_pages(type_by_name(url))
         if len(unknown) == len(files) and not is_table:
             return _open_documents(url, files, skipped)
         raise InvalidConfig(
             f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}. A .json file must "
-            "have several lines with one object each. For one row per document, pass a folder "
-            "without tables, or a glob such as 'receipts/*.pdf'."
+            "be one array, or have several lines with one object each. For one row per document, "
+            "pass a folder without tables, or a glob such as 'receipts/*.pdf'."
         )
     if hidden := [it for it in skipped if _format(it) and (shards or _suffix(it) != ".json")]:
         _log.warning(_SKIPPING, hidden)
@@ -291,7 +300,7 @@ def _open_files(url: str, reads: _Reads) -> Source:
 
     def records() -> Iterator[Any]:
         for file, is_quoted in quoting.items():
-            yield from _file_records(file, reads, is_quoted=is_quoted)
+            yield from _file_records(file, reads, is_quoted=is_quoted, is_array=is_array)
 
     total = schema = None
     if all(_format(file.name) == "parquet" for file in files):
@@ -449,7 +458,9 @@ def _count_rows(file: InputFile, reads: _Reads, *, is_quoted: bool) -> _Count:
     return _Count(0, False)
 
 
-def _file_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator[Any]:
+def _file_records(
+    file: InputFile, reads: _Reads, *, is_quoted: bool, is_array: bool
+) -> Iterator[Any]:
     # Folder names of the form column=value are Hive partitions.
     folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
     partitions = {
@@ -459,15 +470,17 @@ def _file_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterato
         for name, _, value in folders
     }
     with _reporting_damage(file):
-        if _suffix(file.name) == ".json" and _json_shape(file) == "document":
+        if _suffix(file.name) == ".json" and not is_array and _json_shape(file) == "document":
             raise InvalidConfig(
                 f"{file.name} must have one JSON object per line, like the other input files. "
                 "Correct it, or leave it out with a glob."
             )
         if _format(file.name) == "parquet":
             records = _parquet_records(file, reads)
+        elif is_array:
+            records = _json_records(_items(file), "Item", file.name)
         elif _format(file.name) == "jsonl":
-            records = _jsonl_records(_lines(file), file.name)
+            records = _json_records(_lines(file), "Line", file.name)
         else:
             records = _csv_records(file, reads, is_quoted=is_quoted)
         for record in records:
@@ -489,7 +502,12 @@ def _exact_float(text: str) -> float:
     return value
 
 
-def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
+def _items(file: InputFile) -> Iterator[str]:
+    with _open_text(file) as text:
+        yield from array_items(text)
+
+
+def _json_records(lines: Iterable[str], unit: str, name: str) -> Iterator[Any]:
     decoder = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_float=_exact_float)
     for number, line in enumerate(lines, 1):
         if isinstance(line, _LongLine):
@@ -500,7 +518,7 @@ def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
                 yield decoder.decode(line)
             except (ValueError, ArithmeticError, RecursionError) as error:
                 yield Unreadable(
-                    f"Line {number} of {name} is not valid JSON: {error}", line.strip()
+                    f"{unit} {number} of {name} is not valid JSON: {error}", line.strip()
                 )
 
 

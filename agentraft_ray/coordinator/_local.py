@@ -528,6 +528,10 @@ class LocalConnection:
     async def check_code(self) -> None:
         """Do nothing, because steps run in this process."""
 
+    async def shortage(self) -> str:
+        """Return "", because steps run in this process."""
+        return ""
+
     def follows(self, run_id: str) -> bool:
         """Return True if a manager in this process holds the run."""
         return any(

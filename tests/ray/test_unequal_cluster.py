@@ -210,6 +210,33 @@ def test_lost_nodes_blame_no_request(
     until(lambda: not unequal.used_gpus())
 
 
+def test_batch_names_the_gpu_that_its_step_or_model_lacks(
+    unequal: UnequalCluster, cluster: Cluster, tmp_path: Path
+) -> None:
+    control, address = tmp_path / "homeless", unequal.address("homeless")
+    publish(instruct(control, "Oslo", control=str(control)), address)
+    unequal.kill_gpu_nodes()
+    steps = {
+        "is waiting for a GPU": Step("city", llm("{text}", model=f"vllm:{address}")),
+        "'echo' is waiting for a node with GPU=1": Step("echo", ECHO.fn, num_gpus=1),
+    }
+    batches = {
+        reason: wrap(step, cluster=cluster).batch(numbered(2), name=f"no-{step.name}", goal="Go")
+        for reason, step in steps.items()
+    }
+    with ThreadPoolExecutor() as threads:
+        seen = {reason: [] for reason in batches}
+        ends = [threads.submit(it.run, progress=seen[key].append) for key, it in batches.items()]
+        try:
+            for reason, batch in batches.items():
+                until(lambda key=reason: any(it.bottleneck == "resources" for it in seen[key]))
+                assert reason in batch.status().reason
+        finally:
+            unequal.add_gpu_node(gpus=3)
+        assert [(end.result().succeeded, end.result().reason) for end in ends] == [(2, "")] * 2
+    unequal.replace_gpu_node()
+
+
 def test_requests_queue_in_the_server(
     unequal: UnequalCluster, cluster: Cluster, tmp_path: Path
 ) -> None:

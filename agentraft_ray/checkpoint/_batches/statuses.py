@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Literal, get_args
 
 Bottleneck = Literal[
-    "ramp_up", "overload", "latency", "max_concurrency", "effects", "input", "canary", "budget"
+    "ramp_up",
+    "overload",
+    "latency",
+    "max_concurrency",
+    "effects",
+    "input",
+    "canary",
+    "budget",
+    "resources",
 ]
 """The reason why a batch does not run more rows at once. See `BatchStatus.bottleneck`."""
 
