@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from agentraft_ray._providers import PROVIDERS, check_base_url
 from agentraft_ray._providers.api_keys import ApiKey
@@ -45,7 +45,7 @@ class Servers:
 
     def key_of(self, model: str) -> ApiKey | None:
         """Return the key for a model, or None for the SDK's default."""
-        return _lookup(self.api_key, model)[1]
+        return cast("ApiKey | None", _lookup(self.api_key, model)[1])
 
     def addresses(self) -> dict[str, str]:
         """Return the URLs by entry, without the parts that can hold a key."""

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from functools import cache, partial
 from typing import Any

@@ -283,7 +283,7 @@ class CompiledPipeline:
     def has_only_templates(self) -> bool:
         """True if every step is an undecorated `llm` template, and therefore has no effects."""
         return all(
-            step.prompt is not None and step.prompt is step.fn and step.prompt.function is None
+            step.prompt is not None and step.prompt.function is None and step.prompt is step.fn
             for step in self.pipeline.block
         )
 

@@ -48,8 +48,12 @@ from agentraft_ray._serving.vllm.command import (
     serve_command,
     serve_environment,
 )
-from agentraft_ray._serving.vllm.isolation import HELD, Isolation, Request, ServerExit
-from agentraft_ray._serving.vllm.isolation import HELD, Isolation, ServerExit, ServerRequest
+from agentraft_ray._serving.vllm.isolation import (
+    HELD,
+    Isolation,
+    ServerExit,
+    ServerRequest,
+)
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.model_waits import around_model_waits
