@@ -85,7 +85,7 @@ def _check(candidates: object, config: ProviderConfig | None) -> None:
             f"'{config.provider}:{config.model}'. Use a 'vllm:' model or a compatible server, or "
             "remove candidates=."
         )
-    if config.options.get("stream") or not config.options.get("logprobs", True):
+    if config.is_streamed or not config.options.get("logprobs", True):
         raise InvalidConfig(
             "options must not stream or turn off logprobs with candidates=. Remove one of them."
         )

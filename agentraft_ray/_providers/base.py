@@ -279,15 +279,17 @@ class Completion:
 
 def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
     """Convert a provider's response. A single tool call without text is the structured reply."""
-    return completion_from(interpret(wire, body), body)
+    samples = samples_in(body) if wire == "openai_chat" else ()
+    return completion_from(interpret(wire, body), body, samples)
 
 
-def completion_from(response: ModelResponse, body: Mapping[str, Any]) -> Completion:
+def completion_from(
+    response: ModelResponse, body: Mapping[str, Any], samples: tuple[SampledReply, ...] = ()
+) -> Completion:
     """Like `completion_of`, for an interpreted response and its body or first event."""
     usage = response.usage or ModelUsage("", "", 0, 0)
     calls = [call.given for call in response.tool_calls]
     is_one_call = len(calls) == 1 and not response.text.strip() and isinstance(calls[0], dict)
-    samples = samples_in(body) if wire == "openai_chat" else ()
     return Completion(
         text="" if is_one_call else response.text + "".join(map(json.dumps, calls)),
         tokens_in=usage.input_tokens,

@@ -88,6 +88,11 @@ def test_stream_makes_no_row_stale(others: dict[str, int]) -> None:
     assert version(others) == version(others | STREAM) != version({"seed": 2})
 
 
+def test_candidates_reject_a_stream() -> None:
+    with pytest.raises(InvalidConfig, match="must not stream"):
+        llm("{goal}", model="openai:a", base_url="http://localhost", options=STREAM, candidates=4)
+
+
 def test_self_hosted_model_rejects_a_stream() -> None:
     with pytest.raises(InvalidConfig, match="must not contain 'stream'"):
         llm("{goal}", model="vllm:./model", options=STREAM)
