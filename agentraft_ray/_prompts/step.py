@@ -233,12 +233,13 @@ def llm(
         parts = _followed_by(parts, correction_by_reviewers(ctx) if retry else correction(ctx))
         text = _text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
-        send = _bound(sender.ask, parts, retry)
         with _untimed_model_waits(ctx):
-            reply = await ctx.call(send, sent, text, name=name, kind="model")
-        row = await row_texts(reply, [filled, *unhinted], system, prompt) if output is str else []
-        data = read(reply, row)
-        return data if output is str else _validated(data, declared, ctx)
+            reply = await ctx.call(
+                _bound(sender.ask, parts, retry), sent, text, name=name, kind="model"
+            )
+        if output is str:
+            return read(reply, await row_texts(reply, [filled, *unhinted], system, prompt))
+        return _validated(read(reply), declared, ctx)
 
     named = models if default is None else (default,)
     configs = [*map(config_of, named)]
