@@ -39,9 +39,11 @@ _IN_FLIGHT = 200
     "--system",
     "systems",
     type=click.Choice(list(_SYSTEMS)),
+    metavar="NAME",
     multiple=True,
     default=[name for name in _SYSTEMS if name not in (*_CHAINS, "long-input")],
-    help="A system to measure. May be repeated. Curator is installed into .venv-curator. "
+    help=f"One of {', '.join(_SYSTEMS)}. May be repeated. "
+    "Curator is installed into .venv-curator. "
     "ten-steps, loop and fan-out make ten calls per row, the last two in child runs. "
     "long-input has rows of 20 KB, for a model with a prompt cache.",
 )
