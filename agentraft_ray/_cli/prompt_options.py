@@ -18,7 +18,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_STORED_OPTIONS = ("base_url", "engine", "max_tokens", "model")
+_STORED_OPTIONS = ("base_url", "engine", "max_tokens", "model", "stream")
 
 
 class PromptJob(NamedTuple):
@@ -46,6 +46,8 @@ class PromptJob(NamedTuple):
         options = dict(self.options)
         if "engine" in options:
             options["engine"] = _engine_options(options["engine"])
+        if options.pop("stream", False):
+            options["options"] = {model: {"stream": True} for model in self.models}
         answer = llm(self.template, output=self.output, **options)
         vote = Vote(voters=self.models) if len(self.models) > 1 else None
         return Pipeline([Step("answer", answer, vote=vote)], name="prompt")
@@ -115,10 +117,17 @@ def prompt_options(command: Command) -> Command:
     )
     @click.option("--base-url", help="The URL of a compatible server for --model.")
     @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
+    @click.option(
+        "--stream",
+        is_flag=True,
+        default=None,
+        help="Stream the replies, for a gateway that closes silent connections.",
+    )
     @engine_option
     @functools.wraps(command)
     def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
-        given = {name: kwargs.pop(name) for name in ("models", "base_url", "max_tokens", "engine")}
+        names = ("models", "base_url", "max_tokens", "stream", "engine")
+        given = {name: kwargs.pop(name) for name in names}
         options = {name: value for name, value in given.items() if value not in (None, ())}
         if (prompt or schema or options.keys() - {"engine"}) and not (
             prompt and "models" in options

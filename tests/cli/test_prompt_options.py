@@ -59,6 +59,15 @@ def test_edited_prompt_keeps_its_batch(
 
 
 @pytest.mark.slow
+def test_job_streams_its_replies(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
+    (project / "prompt.txt").write_text("Repeat {net}")
+    (project / "in.json").write_text('[{"net": 10}, {"net": 20}, {"net": 10}]')
+    agentraft("batch", "run", *PROMPT, "--stream", "in.json", "-o", "streamed.parquet", code=0)
+    assert pq.read_table(project / "streamed.parquet")["total"].to_pylist() == [10, 20, 10]
+    assert [request.is_streamed for request in model.requests] == [True] * 3
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("model")
 def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
     folders = [instruct(project / name, '{"total": 7}') for name in ("small", "large")]
