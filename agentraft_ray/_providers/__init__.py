@@ -37,6 +37,7 @@ from agentraft_ray._providers.models import (
 from agentraft_ray._providers.prompt_cache import PromptMarks, mentions_caching
 from agentraft_ray._providers.registry import (
     DEFAULT_MODELS,
+    HOSTED_PROVIDERS,
     PROVIDERS,
     Provider,
     base_url_in,
@@ -85,6 +86,7 @@ __all__ = [
     "output_limit",
     "ran_out_thinking",
     "secrets_of",
+    "use_client",
     "without_secrets",
 ]
 
@@ -129,12 +131,17 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
     if config.client is not None:
         reply = await ask(config.client)
     else:
-        reply = await connections.use(config.client_key, partial(_open, config), ask)
+        reply = await use_client(config, ask)
     if isinstance(reply, Completion):
         return reply
     if reply.kind is FaultKind.TOO_LONG:
         return Completion("", stop=StopReason.TOO_LONG, detail=reply.message)
     raise AgentRaftError(f"{config.endpoint}: {reply.message}")
+
+
+async def use_client(config: ProviderConfig, send: Callable[[Any], Awaitable[T]]) -> T:
+    """Call `send` with the provider's shared client, as an ordinary SDK call of a step."""
+    return await loop_connections().use(config.client_key, partial(_open, config), send)
 
 
 async def _probe(send: Probe, system: str, user: Content) -> Completion | VerifierFault:
@@ -340,7 +347,7 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
 
 
 async def _open(config: ProviderConfig) -> Any:
-    known = PROVIDERS[config.provider]
+    known = HOSTED_PROVIDERS[config.provider]
     if not known.is_installed():
         raise VerifierUnavailable(
             f"the {config.provider} verifier needs the package {known.package}: "

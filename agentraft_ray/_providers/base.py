@@ -16,7 +16,7 @@ from agentraft_ray._providers.api_keys import ApiKey, key_source
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits, Thinking
 from agentraft_ray._providers.output_limits import ends_in_loop
-from agentraft_ray._providers.registry import PROVIDERS, secrets_of
+from agentraft_ray._providers.registry import HOSTED_PROVIDERS, secrets_of
 from agentraft_ray._providers.responses import (
     ModelResponse,
     ModelUsage,
@@ -149,7 +149,7 @@ class ProviderConfig:
     @cached_property
     def is_third_party(self) -> bool:
         """Whether a compatible server, such as Ollama, replaces the provider's own."""
-        known = PROVIDERS.get(self.provider)
+        known = HOSTED_PROVIDERS.get(self.provider)
         if known is None or known.sdk_finds_server or not self.base_url:
             return False
         return not known.owns(self.base_url)
@@ -157,7 +157,7 @@ class ProviderConfig:
     @property
     def api(self) -> str:
         """The format of a hosted provider's requests, or "" for any other client."""
-        known = PROVIDERS.get(self.provider)
+        known = HOSTED_PROVIDERS.get(self.provider)
         return known.api if known else ""
 
     @cached_property
@@ -176,7 +176,7 @@ class ProviderConfig:
     @cached_property
     def limit_names(self) -> tuple[str, ...]:
         """The names of the rate limits that apply to this model's requests."""
-        known = PROVIDERS.get(self.provider)
+        known = HOSTED_PROVIDERS.get(self.provider)
         host = known.host if known else ""
         return tuple(model_names(self.provider, self.model, self.base_url or f"//{host}"))
 
@@ -198,7 +198,7 @@ class ProviderConfig:
         """
         if self.base_url is None:
             return True
-        provider = PROVIDERS[self.provider]
+        provider = HOSTED_PROVIDERS[self.provider]
         if (url := provider.url_in(environ)) is not None:
             return self.base_url.rstrip("/") == url.rstrip("/")
         return provider.owns(self.base_url)
@@ -212,7 +212,7 @@ class ProviderConfig:
         secrets = secrets_of(self.provider, environ)
         if not self.is_default_server(environ):
             return _NO_KEY
-        if PROVIDERS[self.provider].url:  # The SDK would find the key of another provider.
+        if HOSTED_PROVIDERS[self.provider].url:  # The SDK would find the key of another provider.
             return secrets[0] if secrets else _NO_KEY
         return None if secrets or not self.is_third_party else _NO_KEY
 

@@ -23,6 +23,7 @@ from agentraft_ray._providers.hooks.exchange import request_counter
 from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import MAX_TRANSIT_S, LimitClaim, LimitDemand, Priority
+from agentraft_ray._providers.registry import OPENAI_DECISIONS
 from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray.limits import RateLimit
 
@@ -315,6 +316,8 @@ def priority_of(*, is_verdict: bool) -> Priority:
 def model_names(provider: str, model: str, base_url: object = None) -> Iterator[str]:
     """Yield the names that match a model call: provider, model, ``provider:model`` and host."""
     yield provider
+    if provider == OPENAI_DECISIONS:
+        yield "openai"
     yield from model_keys(provider, [model])
     url = urlsplit(str(base_url or ""))
     yield from (url.hostname or "", url.netloc.rpartition("@")[2])

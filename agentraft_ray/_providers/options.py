@@ -54,14 +54,13 @@ class RequestOptions:
             fields.update(fields.pop("extra_body", None) or {})
 
     @property
-    def version(self) -> str | None:
-        """The options that can change a reply, as JSON, or None if there are none."""
-        entries = {
+    def versioned(self) -> dict[str, dict[str, Any]]:
+        """The `entries` with only the options that can change a reply."""
+        return {
             entry: kept
             for entry, fields in self.entries.items()
             if (kept := {name: value for name, value in fields.items() if name != "stream"})
         }
-        return json.dumps(entries, sort_keys=True) if entries else None
 
     def json_of(self, model: str) -> str:
         """Return a model's options, which extend its provider's. Raises InvalidConfig."""
@@ -98,7 +97,7 @@ class RequestOptions:
 
 def check_entry(argument: str, entry: str, models: Collection[str]) -> None:
     """Raise InvalidConfig if an entry of a dict by model applies to none of the models."""
-    if not any(entry in (model, split_model(model)[0]) for model in models):
+    if not any(entry in (model, model.partition(":")[0]) for model in models):
         raise InvalidConfig(
             f"Each entry of {argument} must name one of the models "
             f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct or remove "
@@ -110,3 +109,8 @@ def thinking_budget(options: Mapping[str, Any]) -> int:
     """Return Claude's budget for thinking, which the output limit must exceed, or 0."""
     thinking = options.get("additionalModelRequestFields", options).get("thinking")
     return int(thinking.get("budget_tokens", 0)) if isinstance(thinking, Mapping) else 0
+
+
+def version_of(entries: Mapping[str, Any]) -> str | None:
+    """Return `RequestOptions.versioned` as JSON, or None if there are no such options."""
+    return json.dumps(entries, sort_keys=True) if entries else None

@@ -16,7 +16,7 @@ from typing import Any
 
 from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray._providers.models import model_keys
-from agentraft_ray._providers.registry import VLLM
+from agentraft_ray._providers.registry import OPENAI_DECISIONS, PROVIDERS, VLLM
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules
@@ -204,7 +204,9 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
 
 def _seller(usage: ModelUsage) -> dict[str, str]:
     """Return the arguments of `calc_price` that select a provider."""
-    if usage.base_url:
+    is_openai = not usage.base_url or PROVIDERS["openai"].owns(usage.base_url)
+    # Decisions have their own prices, although they share their URL and model with chats.
+    if usage.base_url and not (usage.provider == OPENAI_DECISIONS and is_openai):
         return {"provider_api_url": usage.base_url}
     return {"provider_id": usage.provider}
 

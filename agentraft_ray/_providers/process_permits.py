@@ -9,10 +9,10 @@ import os
 import threading
 from collections.abc import Iterable, Mapping
 
-from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.limited_calls import current_limits
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import RateLimiter, Reservation
+from agentraft_ray._providers.registry import HOSTED_PROVIDERS
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -93,7 +93,9 @@ def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, Rat
 
 def _reject_misspelled_provider(name: str) -> None:
     provider = name.partition(":")[0]
-    for similar in difflib.get_close_matches(provider.lower(), PROVIDERS, 1, _MIN_SIMILARITY):
+    for similar in difflib.get_close_matches(
+        provider.lower(), HOSTED_PROVIDERS, 1, _MIN_SIMILARITY
+    ):
         # A longer name that starts with the provider's may be one of its models.
         is_longer_name = (
             provider.startswith(similar) and not provider.removeprefix(similar).isalpha()

@@ -7,20 +7,26 @@ newest related models.
 from __future__ import annotations
 
 import re
+from collections import ChainMap
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.models import FileLimits, Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._util.extras import install_command, is_installed
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._prompt import OPENAI_DECISIONS, SYSTEM_ONE
 
 __all__ = [
     "BEDROCK_REGION",
+    "DECISION_PROVIDERS",
     "DEFAULT_MODELS",
+    "HOSTED_PROVIDERS",
+    "OPENAI_DECISIONS",
     "PROVIDERS",
     "STEP_PROVIDERS",
+    "SYSTEM_ONE",
     "VLLM",
     "Provider",
     "base_url_in",
@@ -265,7 +271,26 @@ PROVIDERS: dict[str, Provider] = {
 DEFAULT_MODELS: dict[str, str] = {name: it.default_model for name, it in PROVIDERS.items()}
 """The default model of each provider, by provider name."""
 
-STEP_PROVIDERS = (*PROVIDERS, VLLM)
+DECISION_PROVIDERS: dict[str, Provider] = {
+    SYSTEM_ONE: Provider(
+        module="decisions",
+        api="decisions",
+        package="openai",
+        extra="openai",
+        credentials=(("TYPESAFE_API_KEY",),),
+        domain="api.typesafe.ai",
+        url_variables=("TYPESAFE_BASE_URL",),
+        url="https://api.typesafe.ai/v1",
+        default_model="",
+    ),
+    OPENAI_DECISIONS: replace(PROVIDERS["openai"], module="decisions", api="decisions"),
+}
+"""The APIs of models that answer typed questions with probabilities, and write no text."""
+
+HOSTED_PROVIDERS = ChainMap(PROVIDERS, DECISION_PROVIDERS)
+"""Both kinds of providers."""
+
+STEP_PROVIDERS = (*PROVIDERS, VLLM, *DECISION_PROVIDERS)
 """The providers that the model of an `llm` step can name."""
 
 
@@ -295,7 +320,7 @@ def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTr
 
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of a provider's secret variables in `environ`."""
-    if (known := PROVIDERS.get(provider)) is None:
+    if (known := HOSTED_PROVIDERS.get(provider)) is None:
         return []
     names = [name for names in (*known.credentials, known.other_secrets) for name in names]
     if known.ambient:
@@ -305,7 +330,7 @@ def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
 
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
     """Return the base URL that `environ` sets, or None, also if the SDK selects the server."""
-    known = PROVIDERS.get(provider)
+    known = HOSTED_PROVIDERS.get(provider)
     return None if known is None or known.sdk_finds_server else known.url_in(environ)
 
 

@@ -12,7 +12,7 @@ from urllib.request import getproxies
 
 from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
 from agentraft_ray._providers.hooks.event_streams import ServerSentEvents
-from agentraft_ray._providers.registry import PROVIDERS
+from agentraft_ray._providers.registry import HOSTED_PROVIDERS
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.open_files import raise_open_file_limit
@@ -27,7 +27,7 @@ class SdkClient:
     stream_fields: ClassVar[dict[str, Any]] = {"stream": True}
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
-        provider = PROVIDERS[config.provider]
+        provider = HOSTED_PROVIDERS[config.provider]
         url = config.base_url or provider.url_in(os.environ) or provider.url
         # The SDKs would append their path to the query.
         base_url, _, query = url.partition("?")
@@ -48,21 +48,27 @@ class SdkClient:
         self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send a finished body. The SDK's typed methods would convert it and its response."""
-        connect_s = min(timeout_s, config.limits.connect_timeout_s)
         if config.is_streamed:
             body = body | self.stream_fields
         body = merged(body, config.options)
-        options = {
-            "timeout": self._timeout_class(timeout_s, connect=connect_s),
-            "headers": self._headers | body.pop("extra_headers", {}),
-        }
         # The SDK's timeout applies to each read, so it does not limit a stream.
         async with asyncio.timeout(timeout_s if config.is_streamed else None):
-            content = await self._sdk.post(self.path, body=body, cast_to=bytes, options=options)
+            content = await self._post_bytes(self.path, body, config, timeout_s)
         if config.is_streamed and not content.lstrip().startswith(b"{"):  # A server may not stream.
             events = list(ServerSentEvents().decode(content + b"\n\n"))
             return streamed_completion(self.wire, events)
         return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
+
+    async def _post_bytes(
+        self, path: str, body: dict[str, Any], config: ProviderConfig, timeout_s: float
+    ) -> bytes:
+        connect_s = min(timeout_s, config.limits.connect_timeout_s)
+        options = {
+            "timeout": self._timeout_class(timeout_s, connect=connect_s),
+            "headers": self._headers | body.pop("extra_headers", {}),
+        }
+        content: bytes = await self._sdk.post(path, body=body, cast_to=bytes, options=options)
+        return content
 
     async def close(self) -> None:
         """Close the SDK's connections."""

@@ -126,6 +126,8 @@ def _blocks(body: dict[str, Any]) -> Iterator[dict[str, Any]]:
         body.get("systemInstruction") or {},
         *body.get("messages", body.get("contents", ())),
     ]
+    if "questions" in body:  # A request to a decision model has no messages.
+        yield {name: value for name, value in body.items() if name != "model"}
     contents = [body.get("system"), *(it.get("content") or it.get("parts") for it in messages)]
     for content in filter(None, contents):
         yield from [{"text": content}] if isinstance(content, str) else content

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from agentraft_ray._providers.base import merged
+from agentraft_ray._providers.registry import OPENAI_DECISIONS, SYSTEM_ONE
+from agentraft_ray.testing import _wire_decisions as decisions
 from agentraft_ray.testing import _wire_streams as streams
 
 __all__ = ["ProviderRequest", "Reply", "WireFormat", "parse_request"]
@@ -29,7 +31,8 @@ class ProviderRequest:
         system: The system prompt.
         user: The user message.
         mechanism: How the request specifies structured output: `schema`, `strict_tool`, `tool`,
-            `json` or `prompt`. Bedrock guardrail requests have `guardrail`.
+            `json` or `prompt`. Bedrock guardrail requests have `guardrail`, and requests to a
+            decision model have `decision`.
         body: The decoded JSON body.
         headers: The HTTP headers, with lowercase names.
         is_streamed: Whether the client requested a stream.
@@ -66,6 +69,9 @@ class Reply:
         fields: Fields that are merged into the generated response, such as a guardrail's trace.
         events: The number of events after which a stream ends. A negative number counts from the
             end. If `code` is set, an error event follows.
+        probabilities: For a decision model, the answer to each question in order: the probability
+            of yes, the probabilities of some options or levels, or None for a refusal. Options that
+            are not named share the rest. By default, the answer is yes or the first option.
     """
 
     verdict: dict[str, Any] | None = None
@@ -92,6 +98,7 @@ class Reply:
     blocks: tuple[dict[str, Any], ...] = ()
     fields: dict[str, Any] = field(default_factory=dict)
     events: int | None = None
+    probabilities: decisions.Probabilities = ()
 
 
 class WireFormat(NamedTuple):
@@ -290,6 +297,36 @@ def _openai_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
             "param": None,
             "code": reply.code or None,
         }
+    }
+
+
+# --- decision models ---
+
+
+def _parse_decision(
+    found: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
+    """Parse a request of either format. `user` is the text or JSON that the questions are about."""
+    is_openai = found[0].endswith("/decisions")
+    state = body["input" if is_openai else "state"]
+    text = state if isinstance(state, str) else json.dumps(state, ensure_ascii=False)
+    provider = OPENAI_DECISIONS if is_openai else SYSTEM_ONE
+    return ProviderRequest(provider, body.get("model", ""), "", text, "decision", body, headers)
+
+
+def _system_one_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    return {
+        "model": request.model,
+        **decisions.system_one_answers(request.body["questions"], reply.probabilities),
+        "usage": {"input_tokens": reply.tokens[0], "output_tokens": reply.tokens[1]},
+    }
+
+
+def _decisions_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    return {
+        "model": request.model,
+        "answers": decisions.openai_answers(request.body["questions"], reply.probabilities),
+        "usage": _openai_usage(reply, "input_tokens", "output_tokens"),
     }
 
 
@@ -579,6 +616,8 @@ _FORMATS = (
     WireFormat(
         r"/v1/responses", _parse_responses, _responses_success, _openai_failure, streams.RESPONSES
     ),
+    WireFormat(r"/v1/decisions", _parse_decision, _decisions_success, _openai_failure),
+    WireFormat(r"/v1/systemone", _parse_decision, _system_one_success, _openai_failure),
     WireFormat(
         r"/v1/messages", _parse_anthropic, _anthropic_success, _anthropic_failure, streams.ANTHROPIC
     ),

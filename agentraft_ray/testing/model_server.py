@@ -63,7 +63,7 @@ class ModelServer:
 
     def base_url(self, provider: str) -> str:
         """Return the `base_url` to pass to a provider's verifier."""
-        return self.address + ("/v1" if provider == "openai" else "")
+        return self.address + ("/v1" if provider.startswith("openai") else "")
 
     async def __aenter__(self) -> Self:
         self._server = await asyncio.start_server(

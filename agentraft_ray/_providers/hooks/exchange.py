@@ -43,7 +43,7 @@ class ModelRequest:
     Attributes:
         provider: The name of a provider, such as "openai".
         operation: The end of the request's path, or the name of the Bedrock operation.
-        wire: The response's format, or None if it is not a conversation, as for embeddings.
+        wire: The response's format, or None if only its usage is read, as for embeddings.
         model: The requested model.
         base_url: The URL of the server.
         body: The JSON body, which is empty for an upload. Do not change it in place.
@@ -62,6 +62,11 @@ class ModelRequest:
     is_async: bool
     service_tier: str | None = None
 
+    @property
+    def is_conversation(self) -> bool:
+        """Whether the model continues a list of messages."""
+        return self.wire not in (None, "decisions")
+
 
 class ModelRecorder(Protocol):
     """A function that decides the response to each request. Set it in `current_recorder`."""
@@ -73,8 +78,8 @@ class ModelRecorder(Protocol):
         whole response. The field "model" selects another model, in any format.
         The call is signed and metered as usual. It raises the HTTP client's errors,
         `ErrorResponse` for an error status, and `OutputRejected` for an incomplete response. Data
-        that is returned without `send` costs nothing. If `request.wire` is None, only embeddings
-        can be supplied.
+        that is returned without `send` costs nothing. Besides conversations, only embeddings and
+        decisions can be supplied.
 
         The recorder runs in the caller's task or thread, and its exceptions reach the caller. An
         `ErrorResponse` reaches it as a response. Unless `request.is_async`, the recorder must block

@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from agentraft_ray._providers.callers import called_provider
 from agentraft_ray._providers.hooks.exchange import ModelRequest
+from agentraft_ray._providers.registry import OPENAI_DECISIONS, SYSTEM_ONE
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._providers.tiers import requested_tier
@@ -21,6 +22,8 @@ _OPERATIONS: dict[str, tuple[Wire | None, tuple[str, ...]]] = {
     "/chat/completions": ("openai_chat", ("messages",)),
     "/responses": ("openai_responses", ("input", "prompt", "previous_response_id", "instructions")),
     "/v1/messages": ("anthropic", ("messages",)),
+    "/decisions": ("decisions", ("questions",)),
+    "/systemone": ("decisions", ("questions",)),
     "/audio/speech": (None, ("voice",)),
     "/audio/transcriptions": (None, ()),
     "/audio/translations": (None, ()),
@@ -35,6 +38,7 @@ _OPERATIONS: dict[str, tuple[Wire | None, tuple[str, ...]]] = {
     "/v1/complete": (None, ("prompt",)),
     "/videos": (None, ("prompt",)),
 }
+_VENDORS = {"/decisions": OPENAI_DECISIONS, "/systemone": SYSTEM_ONE}
 _BEDROCK: dict[str, tuple[str, Wire]] = {
     "/converse": ("Converse", "converse"),
     "/converse-stream": ("ConverseStream", "converse"),
@@ -78,12 +82,12 @@ def model_request(
     wire: Wire | None
     if ending in _OPERATIONS:
         wire, fields = _OPERATIONS[ending]
-        is_known = model or "x-stainless-lang" in headers
+        is_known = model or "x-stainless-lang" in headers or ending == "/systemone"
         if not body and is_known:  # An SDK's upload, or a body that cannot be read.
-            wire = None
+            wire = wire if wire == "decisions" else None
         elif body.keys().isdisjoint(fields) or not (is_known or wire == "openai_chat"):
             return None
-        vendor = "anthropic" if ending.startswith("/v1/") else "openai"
+        vendor = _VENDORS.get(ending) or ("anthropic" if ending.startswith("/v1/") else "openai")
         provider = "bedrock" if is_aws else called_provider.get() or vendor
         operation = ending
         base_url += path.removesuffix(ending)

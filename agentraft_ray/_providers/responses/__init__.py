@@ -22,7 +22,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal
 
-from agentraft_ray._providers.responses import anthropic, converse, gemini, invoke_model, openai
+from agentraft_ray._providers.responses import (
+    anthropic,
+    converse,
+    decisions,
+    gemini,
+    invoke_model,
+    openai,
+)
 from agentraft_ray._providers.responses.stops import StopReason
 from agentraft_ray._providers.responses.values import (
     Assembler,
@@ -47,7 +54,15 @@ __all__ = [
     "interpret",
 ]
 
-Wire = Literal["openai_chat", "openai_responses", "anthropic", "converse", "invoke_model", "gemini"]
+Wire = Literal[
+    "openai_chat",
+    "openai_responses",
+    "anthropic",
+    "converse",
+    "invoke_model",
+    "gemini",
+    "decisions",
+]
 """A wire format. "invoke_model" takes the decoded body, or the decoded chunks."""
 
 _FORMATS: dict[Wire, tuple[Callable[[Json], ModelResponse], Callable[[], Assembler]]] = {
@@ -57,6 +72,7 @@ _FORMATS: dict[Wire, tuple[Callable[[Json], ModelResponse], Callable[[], Assembl
     "converse": (converse.read, converse.ConverseStream),
     "invoke_model": (invoke_model.read, invoke_model.InvokeModelStream),
     "gemini": (gemini.read, gemini.GeminiStream),
+    "decisions": (decisions.read, decisions.NoStream),
 }
 _SHAPE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 

@@ -34,7 +34,7 @@ _TICKS_PER_USD = 10**10
 def read_chat(body: Json) -> ModelResponse:
     """Interpret a chat completion. The content is the first choice's, but all must be complete."""
     choices = body.get("choices")
-    usage = _usage(body, "prompt_tokens", "completion_tokens")
+    usage = usage_in(body, "prompt_tokens", "completion_tokens")
     if not choices or (message := choices[0].get("message")) is None:
         return ModelResponse("malformed_response", usage=usage, error=error_in(body))
     calls = [_chat_call(call) for call in message.get("tool_calls") or ()]
@@ -71,7 +71,8 @@ def _thinking(message: Json) -> str:
     return str(message.get("reasoning") or message.get("reasoning_content") or "")
 
 
-def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
+def usage_in(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
+    """Return the usage of a response whose counts have these names, or None."""
     usage = body.get("usage")
     if not usage:
         return None
@@ -187,7 +188,7 @@ def read_response(body: Json) -> ModelResponse:
             for call in calls
         ),
         provider_tools(items),
-        _usage(body, "input_tokens", "output_tokens"),
+        usage_in(body, "input_tokens", "output_tokens"),
         error=error_in(body),
         detail=refusal,
         has_thinking=any(item.get("type") == "reasoning" for item in items),

@@ -302,7 +302,7 @@ class _Permit:
         request = self._request
         if request.wire == "invoke_model":  # The operation also serves embeddings and images.
             return bool(request.is_streamed or response.reason or response.text)
-        return request.wire is not None and response.reason not in ("queued", "in_progress")
+        return request.is_conversation and response.reason not in ("queued", "in_progress")
 
     @cached_property
     def most(self) -> Cost:
@@ -322,10 +322,11 @@ class _Permit:
         return max(seen, lost_output_tokens(self._body))
 
     def _estimate(self, output_tokens: int) -> ModelUsage:
-        if self._request.wire is not None:
+        request = self._request
+        if request.is_conversation:
             return ModelUsage("", "", tokens_in(self._body), output_tokens)
-        is_embedding = "embed" in self._request.operation.lower()
-        return ModelUsage("", "", tokens_in(self._body) if is_embedding else 0, 0)
+        has_tokens = request.wire is not None or "embed" in request.operation.lower()
+        return ModelUsage("", "", tokens_in(self._body) if has_tokens else 0, 0)
 
     def _cost(self, usage: ModelUsage) -> Cost:
         request = self._request

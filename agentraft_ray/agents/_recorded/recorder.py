@@ -117,8 +117,8 @@ class StepRecorder:
         if problem := _problem_with(request):
             self._reject(problem)
             return None
-        if request.wire is None:
-            return await self._embed(request, send)
+        if not request.is_conversation:
+            return await self._look_up(request, send)
         prompt = RecordedPrompt(request, self._conversations.cache)
         agent = agent_of_step()
         if agent is not None and (admitted := agent.admit(prompt)) is not request:
@@ -195,7 +195,8 @@ class StepRecorder:
                 f"recorded() cannot record {problem}, or wrap the call in ctx.call().",
             )
 
-    async def _embed(self, request: ModelRequest, send: Send) -> WireData:
+    async def _look_up(self, request: ModelRequest, send: Send) -> WireData:
+        """Return the response to a request that is known by its body, such as an embedding."""
         identity = digest_of(request.model, request.body)
         is_live = False
 

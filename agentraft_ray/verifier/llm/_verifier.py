@@ -41,7 +41,7 @@ from agentraft_ray._providers.connections import current_verdict_scope, loop_con
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
-from agentraft_ray._providers.options import RequestOptions, thinking_budget
+from agentraft_ray._providers.options import RequestOptions, thinking_budget, version_of
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray._providers.registry import server_address
 from agentraft_ray._providers.selection import default_model_problem, judge_model
@@ -249,7 +249,7 @@ class LLMVerifier(ThresholdVerifier):
         self._api_key = api_key
         self._temperature = temperature
         options_json = _options_json(options, f"{provider}:{self.model}", complete_fn)
-        version = RequestOptions(json.loads(options_json)).version
+        version = version_of(RequestOptions(json.loads(options_json)).versioned)
         self._options = f", options={digest(version.encode()).hex()}" if version else ""
         self._max_tokens = max_tokens + thinking_budget(json.loads(options_json))
         self._complete_fn = complete_fn
