@@ -74,6 +74,10 @@ class StepRun:
         error: Why the last attempt of an uncommitted step failed, with the file and line if it
             raised an exception. It is "" if nothing failed.
         traceback: The truncated traceback of that exception, or "".
+        model: The model that gave the committed output, as ``provider:name``, or the agreeing
+            voters of a vote, joined by " + ". It is None for a human's value, and for a step that
+            has neither voters nor a prompt of `llm`.
+        probability: The probability of that output if its model could have abstained, or None.
     """
 
     __slots__ = (
@@ -84,7 +88,9 @@ class StepRun:
         "elapsed_ms",
         "error",
         "index",
+        "model",
         "name",
+        "probability",
         "status",
         "traceback",
     )
@@ -101,7 +107,11 @@ class StepRun:
         load: Callable[[], Any] | None = None,
         error: str = "",
         traceback: str = "",
+        model: str | None = None,
+        probability: float | None = None,
     ) -> None:
+        self.model = model
+        self.probability = probability
         self.index = index
         self.name = name
         self.status = status
@@ -135,6 +145,8 @@ class StepRun:
             "status": self.status,
             "attempts": self.attempts,
             "output": output_as_json(self.output),
+            "model": self.model,
+            "probability": self.probability,
             "error": self.error or None,
             "traceback": self.traceback or None,
             "verification": self.verification.to_dict() if self.verification is not None else None,
@@ -157,6 +169,8 @@ class StepRun:
             load,
             self.error,
             self.traceback,
+            self.model,
+            self.probability,
         )
         return StepRun, values
 
@@ -613,6 +627,8 @@ def _step_run(
             cost.seconds * 1000.0,
             cost.view(),
             partial(outputs.value, step),
+            model=certificate.model or None,
+            probability=certificate.probability,
         )
     proposal = state.of(step).proposal
     load_verdict = None

@@ -286,6 +286,7 @@ class FailureCause(str, Enum):
     TOO_LARGE = "too_large"
     WORKER_LOST = "worker_lost"
     NO_MAJORITY = "no_majority"
+    ABSTAINED = "abstained"  # The step has not failed: its next stage answers.
     FILE_UNAVAILABLE = "file_unavailable"
     REJECTED_BY_EVALUATION = "rejected_by_evaluation"
     CHILD_EXHAUSTED = "child_exhausted"

@@ -86,7 +86,7 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                     True,
                 ),
             ]
-        case AttemptFailed():
+        case AttemptFailed() if not record.is_abstention:
             failed = Announce(
                 "step_failed",
                 record.step,

@@ -83,6 +83,8 @@ def open_attempt(run: Run, step: int) -> None:
     elif state.of(step).unfilled:
         attempt.phase = Phase.GATE
         why = "the step has failed, and needs a human's value"
+        if state.history(step).has_abstained:
+            why = f"the step needs a human's value: {state.history(step).message}"
         attempt.waits_for = Wait("approval", run.plan.name(step), why, cause="rejected")
     elif state.exhausted(step) and not state.of(step).is_recalled:
         _fail_exhausted(run, step)
@@ -134,7 +136,7 @@ def _fail_exhausted(run: Run, step: int) -> None:
 def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
     """Start the backoff delay of a retry. Return False if no delay remains."""
     tries = history.rejections + history.errors
-    if not tries:
+    if not tries or history.has_abstained:
         return False
     if history.outage is not None and outage.spread_retry(run, attempt, history, history.outage):
         return True
@@ -162,7 +164,8 @@ def request_permit(run: Run, attempt: Attempt) -> None:
     attempt.phase = Phase.PERMIT
     name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
     history = run.state.history(attempt.step)
-    is_retry = bool(history.rejections or history.errors or history.free_since)
+    has_failed = bool(history.rejections or history.errors or history.free_since)
+    is_retry = has_failed and not history.has_abstained
     run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name, is_retry))
 
 
@@ -375,6 +378,7 @@ def _record_sample(
         run.now,
         source=run.source(attempt.step),
         is_redrawn=run.state.has_discarded or attempt.step in run.state.impact.repeated,
+        prediction=event.prediction,
     )
     if isinstance(event, StepRaised):
         record = replace(record, error=event.message, traceback=event.traceback)
@@ -455,6 +459,8 @@ def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> N
                 _send(run, attempt, number)
     elif run.state.is_last_attempt(attempt.step) and poll.outputs:
         verification.request_pick(run, attempt, poll)
+    elif any(record.has_abstained for record in drawn):
+        fail_attempt(run, attempt, FailureCause.ABSTAINED, describe_unusable(drawn)[0], False)
     else:
         failed = next((record for record in reversed(drawn) if record.error), None)
         summary = f"no output led the vote by {stage.margin} after {len(drawn)} samples"
@@ -608,6 +614,8 @@ def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
 
 def _is_disagreement(run: Run, attempt: Attempt, cause: FailureCause) -> bool:
     """Return True if a vote was lost although the step works, or may work in its next stage."""
+    if cause is FailureCause.ABSTAINED:
+        return True
     return cause is FailureCause.NO_MAJORITY and not run.state.is_last_attempt(attempt.step)
 
 

@@ -97,6 +97,9 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         checks: The ids of the members of the step's own verifier, and of its type's validators.
             The fingerprint omits them.
         check_names: The names of the step's checks, including the pipeline's. See `Plan.continues`.
+        model: The only model of a prompt that generates text, or "". See `Step.only_model`. The
+            fingerprint omits it.
+        prompt_id: See `Prompt.id`, or "". The fingerprint omits it.
     """
 
     name: str
@@ -122,6 +125,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     placeholders: tuple[str, ...] = ()
     checks: tuple[str, ...] = ()
     check_names: tuple[str, ...] = ()
+    model: str = ""
+    prompt_id: str = ""
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -225,6 +230,7 @@ class Plan:
         fingerprint: A digest of the steps' names, edges, goals, schemas, versions and judges. It
             covers neither code nor checks nor timing settings.
         definition_id: A digest of the fingerprint and the checks.
+        has_voters: Whether a step has named voters.
         roots: The steps without parents.
         covered: The steps with an error bound, and their ancestors.
         standards: The goal digest and policy digest of each step in the block.
@@ -248,6 +254,7 @@ class Plan:
         self.fingerprint = fingerprint_of(spec)
         self._checks = tuple((*spec.policies.checks, *step.checks) for step in spec.block)
         self.definition_id = digest_of_parts(self.fingerprint, ascii(self._checks).encode())
+        self.has_voters = any(step.voters for step in spec.block)
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         certified = [k for k, step in enumerate(spec.block) if step.is_certified]
         self.covered = frozenset(certified).union(*map(self.ancestors, certified))
@@ -384,7 +391,8 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
     """Return the part of a plan that the pipeline's fingerprint covers.
 
     This includes the steps, edges, judges and approvals. Timeouts, retries, budgets and the
-    names of voters are reset, because a run keeps the values that it was submitted with.
+    names of voters are reset, because a run keeps the values that it was submitted with. So are
+    first stages, which lets the open runs of a pilot continue after such a stage was added.
     """
     default = StepSpec("", ())
     kept = {
@@ -400,12 +408,17 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "placeholders": (),
         "checks": (),
         "check_names": (),
+        "model": "",
+        "prompt_id": "",
     }
     policies = Policies(
         verifier=spec.policies.verifier,
         step_verifiers=spec.policies.step_verifiers,
     )
-    block = (replace(step, **kept, voters=((),) if step.voters else ()) for step in spec.block)
+    block = (
+        replace(step, **kept, voters=((),) if step.voters and not step.model else ())
+        for step in spec.block
+    )
     return replace(spec, block=tuple(block), policies=policies)
 
 

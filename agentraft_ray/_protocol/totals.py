@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from agentraft_ray._protocol.answers import combined
 from agentraft_ray._protocol.impact import AT_ONCE, STOPPED, UNKNOWN_REPLY, FirstReply
-from agentraft_ray._protocol.records import HumanDecision
+from agentraft_ray._protocol.records import Answers, HumanDecision
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -44,6 +45,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         has_acting_children: Whether a child run has started an effect, or may still start one.
         score: See `BatchRow`, also for `finding`.
         cost: The run's cost, with the counts of input tokens that its view omits.
+        answers: The models that have answered, or None if none is known.
     """
 
     log_index: int = 0
@@ -71,6 +73,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     score: float | None = None
     finding: str = ""
     cost: Cost = FREE
+    answers: Answers | None = None
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -85,6 +88,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             score=_score(state),
             finding=_finding(state),
             cost=state.cost,
+            answers=_answers(state),
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
             has_acting_children=any(it.has_acted for it in state.started_children.values()),
@@ -148,6 +152,15 @@ def _finding(state: RunState) -> str:
     findings = [finding for _, finding in state.impact.verdicts.values()]
     findings += [wait.message for wait in state.parked or () if wait.children and wait.cause]
     return "; ".join(dict.fromkeys(filter(None, findings)))
+
+
+def _answers(state: RunState) -> Answers | None:
+    parts = [state.answers.answers()] if state.answers.commits or state.answers.stages else []
+    for key, child in state.started_children.items():
+        if child.answers is not None:  # The result of a child that was released is not used.
+            is_used = key in state.holders
+            parts.append(child.answers if is_used else Answers(stages=child.answers.stages))
+    return combined(parts) if parts else None
 
 
 def _steps(state: RunState) -> dict[str, str]:

@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 
 from agentraft_ray._protocol import budget, new_checks, outage
+from agentraft_ray._protocol.answers import MODEL_SEPARATOR
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
 from agentraft_ray._protocol.decisions import describe
@@ -526,6 +527,7 @@ def certify(
     history = state.history(step)
     parents, inputs, goal, policy = state.verdict_binding(step)
     assert result.kind is not None
+    model, probability = _origin(run, step, output)
     return Certificate(
         state.run_id,
         step,
@@ -557,7 +559,26 @@ def certify(
         fleet=result.fleet,
         member_scores=result.member_scores,
         checks=run.host_plan.checks(step),
+        model=model,
+        probability=probability,
     )
+
+
+def _origin(run: Run, step: int, output: bytes) -> tuple[str, float | None]:
+    """Return the `Certificate.model` and `probability` of an output."""
+    state = run.state
+    check = state.check_of(step, output)
+    if check and check.certificate:
+        return check.certificate.model, check.certificate.probability
+    chosen = state.decisions.choice(step, output)
+    if chosen is not None and chosen.edited_by is not None:
+        return "", None
+    if not state.plan.step(step).voters:
+        return run.host_plan.step(step).model, None
+    samples = state.poll(step).authors(output, state.history(step).attempt)
+    voters = dict.fromkeys(it.voter for it in sorted(samples, key=lambda it: it.sample))
+    prediction = samples[0].prediction if samples else None
+    return MODEL_SEPARATOR.join(voters), prediction.probability if prediction else None
 
 
 def _certify_attempt(
@@ -838,7 +859,9 @@ def _propose(
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
     if certificate.is_doubt:
         outcome = "abstained"  # A classifier doubts a share of the right outputs by design.
-    run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
+    if certificate.is_disagreement and not run.state.poll(attempt.step).has_only_abstentions:
+        outcome = "disputed"
+    run.release(attempt, outcome)
     attempt.certificate = certificate
     attempt.is_probe = False
     proposal = _proposal(run, attempt, certificate)
@@ -892,7 +915,8 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     is_repeat = run.state.rejected_before(certificate.step, certificate.output, certificate.sample)
     is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
     if certificate.is_disagreement:
-        summary = "the voters did not agree"
+        has_abstained = run.state.poll(certificate.step).has_only_abstentions
+        summary = "the model abstained" if has_abstained else "the voters did not agree"
         remarks_text = remarks.reasoning
         if edit := run.state.of(certificate.step).invalid_edit:
             remarks_text += f"; invalid edit: {edit.problem}"

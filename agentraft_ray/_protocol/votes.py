@@ -80,7 +80,8 @@ def describe_unusable(samples: Sequence[SampleRecorded], max_chars: int = 2_000)
     voters: dict[str, dict[str, None]] = {}
     for record in sorted(samples, key=lambda record: (-record.attempt, record.sample)):
         if record.key is None:
-            error = record.error or "Vote.key returned None"
+            reason = record.prediction.reason if record.prediction else record.error
+            error = reason or "Vote.key returned None"
             voters.setdefault(error, {})[record.voter or "a sample"] = None
     shown = list(voters.items())[:_MAX_ERRORS]
     return [
@@ -136,7 +137,14 @@ class Poll:
         self.origins.append((stage, calls))
         self.counts.pop(record.attempt, None)  # A fork has replaced a voter.
         if (output := record.output) is not None:
-            self.outputs.setdefault(output.digest, Candidate(output, record, calls))
+            known = self.outputs.get(output.digest)
+            if known is None or known.first.has_abstained:
+                self.outputs[output.digest] = Candidate(output, record, calls)
+
+    @property
+    def has_only_abstentions(self) -> bool:
+        """Whether there are samples, and every voter has abstained."""
+        return bool(self.samples) and all(record.has_abstained for record in self.samples)
 
     @property
     def last_count(self) -> FieldsCounted | None:
@@ -160,11 +168,16 @@ class Poll:
         return sorted(found, key=lambda record: record.sample)
 
     def reusable(self, spec: StepSpec, inputs: bytes) -> Iterator[SampleKept]:
-        """Yield the samples that have an output, and no effect that must be requested again."""
+        """Yield the samples that have an output, and no effect that must be requested again.
+
+        A model that may abstain is cheap, and runs again, because its threshold may have changed.
+        """
         for record, (rejections, calls) in zip(self.samples, self.origins, strict=True):
             stage = spec.stage(rejections)
             has_seat = stage.voters[record.sample : record.sample + 1] == (record.voter,)
-            if has_seat and record.output is not None and not any(call.id for call in calls):
+            if record.output is None or record.prediction is not None:
+                continue
+            if has_seat and not any(call.id for call in calls):
                 yield SampleKept(
                     record.step,
                     spec.seat(stage.number, record.sample),
@@ -197,6 +210,16 @@ class Poll:
         for candidate in sorted(self.outputs.values(), key=rank):
             distinct.setdefault(_answer(candidate.first), candidate)
         return sorted(distinct.values(), key=lambda candidate: bool(candidate.finding))
+
+    def authors(self, output: bytes, attempt: int) -> list[SampleRecorded]:
+        """Return the samples of the latest stage that gave an output, or that were merged to it."""
+        if (candidate := self.outputs.get(output)) is not None:
+            samples = self.supporters(candidate)
+            return [record for record in samples if record.attempt == samples[-1].attempt]
+        count = self.counts.get(attempt)
+        if count is None or count.output is None or count.output.digest != output:
+            return []
+        return [record for record in self.samples if record.attempt == attempt and record.key]
 
     def tally(self, attempt: int, stage: Stage, output: bytes) -> StageTally:
         """Return the votes of a stage on an output."""

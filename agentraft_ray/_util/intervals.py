@@ -224,3 +224,44 @@ def _beta_fraction(x: float, a: float, b: float) -> float:
         if step % 2 and abs(numerator * denominator - 1) < 1e-10:
             break
     return value
+
+
+def excess_p_value(sample: tuple[int, int], baseline: tuple[int, int]) -> float:
+    """Return the p-value of Fisher's exact test that a sample has a higher rate than a baseline.
+
+    Each argument is a count and a total.
+
+    >>> round(excess_p_value((3, 4), (1, 4)), 3)
+    0.243
+    """
+    count, total = sample
+    baseline_count, baseline_total = baseline
+    counted = count + baseline_count
+    log_all = _log_binomial(total + baseline_total, counted)
+    # A higher count in the sample is a lower one in the baseline, which has fewer terms.
+    terms = (
+        _log_binomial(baseline_total, lower) + _log_binomial(total, counted - lower) - log_all
+        for lower in range(max(0, counted - total), baseline_count + 1)
+    )
+    return min(1.0, sum(map(math.exp, terms)))
+
+
+def _log_binomial(total: int, count: int) -> float:
+    return math.lgamma(total + 1) - math.lgamma(count + 1) - math.lgamma(total - count + 1)
+
+
+def certified_count(total: int, rate: float, risk: float) -> int:
+    """Return the highest count in a sample that shows a rate below `rate`, or -1 if none does.
+
+    This is the one-sided exact binomial test.
+
+    >>> certified_count(300, 0.05, 0.05), certified_count(50, 0.05, 0.05)
+    (8, -1)
+    """
+    tail = 0.0
+    for count in range(total + 1):
+        log_sequence = count * math.log(rate) + (total - count) * math.log1p(-rate)
+        tail += math.exp(_log_binomial(total, count) + log_sequence)
+        if tail > risk:
+            return count - 1
+    return total

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Literal, Protocol, cast
@@ -24,6 +24,7 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import is_async
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
+from agentraft_ray._util.version_ids import extension_of
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.check_ids import (
     TYPE_CHECK,
@@ -33,6 +34,7 @@ from agentraft_ray._worker.check_ids import (
     judges_identity,
     step_check_ids,
 )
+from agentraft_ray._worker.first_stages import check_independent, pilot_of
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.versions import (
     StepVersion,
@@ -112,6 +114,7 @@ class StepFunction:
     Attributes:
         is_async: Whether the function runs on the event loop.
         key: The `Vote.key` of the step, if it has one.
+        model: The `Step.only_model`, or None.
         voters_by_model: The voters whose responses have reported each model in this process.
     """
 
@@ -119,6 +122,7 @@ class StepFunction:
     output_type: OutputType
     is_async: bool
     key: Callable[[Any, Any], object] | None
+    model: str | None = None
     voters_by_model: dict[str, set[str]] = field(default_factory=dict)
 
 
@@ -181,31 +185,49 @@ class CompiledPipeline:
                 output,
                 is_async(step.fn),
                 step.vote.key if step.vote else None,
+                step.only_model or None,
             )
             for step, output in pairs
         )
 
     @cached_property
+    def _pilot(self) -> CompiledPipeline | None:
+        """The pipeline without its first stages, or None if it has none."""
+        versions = {name: it.pilot for name, it in self.versions.items() if it.pilot}
+        if not versions or (pipeline := pilot_of(self.pipeline)) is None:
+            return None
+        plan = plan_of_pipeline(pipeline, self.verifier, self.settings)
+        return replace(self, pipeline=pipeline, plan=plan, versions=versions)
+
+    @cached_property
     def step_settings(self) -> dict[str, str]:
         """A digest of each step's declared settings that the fingerprint omits."""
-        return {
+        own = {
             spec.name: short_digest(self.versions[spec.name].settings, spec.voters)
             for spec in self.plan.spec.block
         }
+        return own if self._pilot is None else _extended(self._pilot.step_settings, own)
 
     @cached_property
     def work_settings(self) -> dict[str, str]:
         """The values that `step_settings` would have if no declared child had a verifier."""
-        return {
+        own = {
             spec.name: short_digest(self.versions[spec.name].work, spec.voters)
             for spec in self.plan.spec.block
         }
+        return own if self._pilot is None else _extended(self._pilot.work_settings, own)
 
     @cached_property
     def version(self) -> str:
-        """A digest of all declarations except the checks, a dot, and a digest of the checks."""
+        """A digest of all declarations except the checks, a dot, and a digest of the checks.
+
+        With first stages, the first part extends that of the pipeline without them; see `covers`.
+        """
         judges = [*_judges_of_children(self.pipeline)]
         work = short_digest(self.plan.fingerprint, self.work_settings, judges)
+        if self._pilot is not None:
+            pilot_work, _, checks = self._pilot.version.partition(".")
+            return f"{extension_of(pilot_work, work)}.{checks}"
         return f"{work}.{short_digest(self.plan.definition_id, self.step_settings)}"
 
     @cached_property
@@ -317,6 +339,10 @@ class CompiledPipeline:
         return output_types(self.pipeline)
 
 
+def _extended(pilot: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    return {name: extension_of(pilot[name], digest) for name, digest in own.items()}
+
+
 def _fits_type(declared: OutputType, request: VerifyInput) -> VerificationResult | bool:
     """Run the validators of a step's type, which reading a stored output omits."""
     try:
@@ -335,7 +361,7 @@ def _judges_of_children(pipeline: Pipeline) -> Iterator[str]:
 def _engines_of(pipeline: Pipeline) -> Iterator[EngineSettings]:
     for step in pipeline.block:
         if prompt := step.prompt:
-            voters = [name for stage in step.vote.stages for name in stage] if step.vote else []
+            voters = [name for stage in step.stages for name in stage]
             yield from prompt.engines(voters or prompt.models).values()
         if step.verifier is not None:
             yield from as_verifier(step.verifier).engines()
@@ -366,6 +392,7 @@ def compile_pipeline(
     }
     _check_models(high, settings.require_model)
     _check_outputs(pipeline)
+    check_independent(pipeline, verifier)
     # Read the source now, because its files may be replaced while this process runs.
     versions = versions or step_versions(pipeline, verifier)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
@@ -466,7 +493,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
             parents = (position - 1,)
         else:
             parents = ()
-        stages = step.vote.stages if step.vote else ()
+        stages = step.stages
         retries = retry.max_retries if step.max_retries is None else step.max_retries
         steps.append(
             StepSpec(
@@ -495,6 +522,8 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 else (),
                 checks=step_check_ids(step, output),
                 check_names=check_names(step, verifier),
+                model=step.only_model,
+                prompt_id=step.prompt.id if step.prompt else "",
             )
         )
         check_distinct(step, verifier, (*general_checks, *steps[-1].checks))

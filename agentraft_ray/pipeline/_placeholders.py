@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._task import Task
@@ -78,3 +80,17 @@ def value_of(placeholder: str, task: Task, outputs: Mapping[str, Any]) -> Any:
             raise unknown_placeholder(placeholder, fields)
         value = fields[name]
     return value
+
+
+def values_named(names: Iterable[str], task: Task, outputs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of the placeholders that exist, as plain data like that in a log."""
+    values = {}
+    for name in names:
+        with suppress(NonRetryableError):
+            values[name] = plain_value(value_of(name, task, outputs))
+    return values
+
+
+def plain_value(value: Any) -> Any:
+    """Return a value as plain data."""
+    return value if type(value) is str else decode_output(encode_output(value))

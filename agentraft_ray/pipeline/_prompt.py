@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import TypedFunction
@@ -13,15 +13,55 @@ from agentraft_ray.pipeline._context import StepContext
 if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings
 
-__all__ = ["CANDIDATES_IN_VOTE", "Prompt", "PromptFunction", "PromptText", "prompt_in"]
+__all__ = [
+    "CANDIDATES_IN_VOTE",
+    "OPENAI_DECISIONS",
+    "SPOT_CHECK_SHARE",
+    "SYSTEM_ONE",
+    "TRAINED",
+    "OpenedStage",
+    "Prompt",
+    "PromptFunction",
+    "PromptText",
+    "may_abstain",
+    "prompt_in",
+]
 
 CANDIDATES_IN_VOTE = (
     "candidates= must not be combined with a Vote or a list of models, because a vote draws its "
     "own samples. Pass one model and max_retries=, or remove candidates=."
 )
 
+TRAINED = "trained"
+"""The prefix of a classifier of ``agentraft verifier train`` among the models of a prompt."""
+
+SYSTEM_ONE = "system-one"
+OPENAI_DECISIONS = "openai-decisions"
+
+SPOT_CHECK_SHARE = 0.02
+"""The share of a batch's rows that a model which is sure of them leaves to the next stage."""
+
+_ABSTAINING = (f"{TRAINED}:", f"{SYSTEM_ONE}:", f"{OPENAI_DECISIONS}:")
+
 _Parts = str | Sequence[str | File]
 PromptFunction = Callable[[StepContext], _Parts | Awaitable[_Parts]]
+
+
+def may_abstain(model: str) -> bool:
+    """Return True if a model has a probability for each class, and abstains if it is unsure."""
+    return model.startswith(_ABSTAINING)
+
+
+class OpenedStage(Protocol):
+    """A model that may abstain, with its threshold."""
+
+    @property
+    def identity(self) -> str:
+        """The `class_model` of a verifier that uses the same model."""
+
+    @property
+    def version(self) -> str:
+        """A digest of the model and its threshold."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -58,6 +98,11 @@ class Prompt(TypedFunction):
     check_names: Callable[[Mapping[str, object], Collection[str]], None] = field(repr=False)
     # Returns the settings of the self-hosted models among the given names.
     engines: Callable[[Iterable[str]], Mapping[str, EngineSettings]] = field(repr=False)
+    # Returns the models that may abstain among the given names.
+    first_stages: Callable[[Iterable[str]], Mapping[str, OpenedStage]] = field(repr=False)
+    # Returns the `settings` of this prompt without such models, and with the given `model=`.
+    pilot_settings: Callable[[str | None], Mapping[str, object]] = field(repr=False)
+    id: str = field(repr=False)  # A digest of the template and the system prompt.
 
     def __post_init__(self) -> None:
         # Decorators and the fingerprints of child runs read these names.

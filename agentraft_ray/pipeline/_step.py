@@ -20,7 +20,14 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import Child, VerifierLike
-from agentraft_ray.pipeline._prompt import CANDIDATES_IN_VOTE, Prompt, PromptText, prompt_in
+from agentraft_ray.pipeline._prompt import (
+    CANDIDATES_IN_VOTE,
+    OpenedStage,
+    Prompt,
+    PromptText,
+    may_abstain,
+    prompt_in,
+)
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -30,7 +37,7 @@ AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
 
 _MAX_STEP_NAME_CHARS = 200
 _RAY_OPTIONS = ("accelerator_type", "label_selector", "memory", "runtime_env")
-_CACHED = ("is_typed", "may_have_no_result", "as_child")
+_CACHED = ("class_fields", "is_typed", "may_have_no_result", "as_child")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -290,9 +297,9 @@ class Step:
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
                 "models, because stages replace retries. Repeat a stage instead."
             )
+        self.calibration = _loaded(self.calibration, "Step")
         if prompt:
             self._check_voters(prompt)
-        self.calibration = _loaded(self.calibration, "Step")
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)
@@ -309,9 +316,21 @@ class Step:
     def _check_voters(self, prompt: Prompt) -> None:
         if self.vote and "candidates" in prompt.settings:
             raise InvalidPipeline(f"step {self.name!r}: {CANDIDATES_IN_VOTE}")
+        voters = [name for stage in self.vote.voters for name in stage] if self.vote else []
+        if name := next(filter(may_abstain, [*voters, *prompt.models]), None):
+            if self.bound:
+                raise InvalidPipeline(
+                    f"step {self.name!r}: calibration must not be set with {name!r}, because no "
+                    "error bound covers a stage that may abstain. Remove one of them."
+                )
+            if self.fn is not prompt:
+                raise InvalidPipeline(
+                    f"step {self.name!r}: a prompt for {name!r} must have no decorator, because "
+                    "it may abstain. Move the decorator's code to the next step."
+                )
         if self.vote and self.vote.bound:  # The certified policy may omit some voters.
             prompt.check_voters(self.vote.voters)
-        prompt.check_voters(self.vote.stages if self.vote else ())
+        prompt.check_voters(self.stages)
 
     def _check_limits(self) -> None:
         for name in ("max_retries", "max_errors", "timeout_s"):
@@ -339,6 +358,29 @@ class Step:
         return prompt_in(self.fn)
 
     @property
+    def stages(self) -> tuple[tuple[str, ...], ...]:
+        """The voters of each stage that runs, or an empty tuple if the step has no voters."""
+        return self.vote.stages if self.vote else ()
+
+    @property
+    def first_stages(self) -> Mapping[str, OpenedStage]:
+        """The models of the step's prompt that may abstain, by name."""
+        prompt = self.prompt
+        return prompt.first_stages(stage[0] for stage in self.stages) if prompt else {}
+
+    @property
+    def only_model(self) -> str:
+        """The model that answers the step's prompt alone, after any first stages, or ""."""
+        if (prompt := self.prompt) is None:
+            return ""
+        if not (self.vote and self.vote.voters):
+            return "".join(prompt.models)
+        others = {stage for stage in self.stages if not may_abstain(stage[0])}
+        is_plain = self.vote.key is None and may_abstain(self.stages[0][0])
+        voters = [name for stage in others for name in stage]
+        return voters[0] if is_plain and len(voters) == 1 else ""
+
+    @property
     def prompt_texts(self) -> tuple[PromptText, ...]:
         """The templates and system prompts of the step and of its declared children."""
         texts = []
@@ -355,6 +397,11 @@ class Step:
     def is_prompt(self) -> bool:
         """Whether the step's function was created by `llm`."""
         return self.prompt is not None
+
+    @cached_property
+    def class_fields(self) -> dict[str, list[Any]]:
+        """The declared classes of each field of the output by its path, or of the output by ""."""
+        return OutputType(self.fn).shape.class_fields()
 
     @cached_property
     def is_typed(self) -> bool:

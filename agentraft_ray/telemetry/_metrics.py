@@ -513,7 +513,7 @@ class PipelineCounter:
             case AttemptRejected():
                 labels = self._labels[record.certificate.step % self._width]
                 meter.add(ATTEMPTS_REJECTED, 1, *labels, record.certificate.error_type)
-            case AttemptFailed():
+            case AttemptFailed() if not record.is_abstention:
                 meter.add(
                     ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause
                 )

@@ -207,6 +207,8 @@ class RunTrace:
                     self._end_attempt(
                         certificate.step, "rejected", record.cost, certificate.error_type
                     )
+                case AttemptFailed() if record.is_abstention:
+                    self._end_attempt(record.step, record.cause, record.cost)
                 case AttemptFailed():
                     self._end_attempt(record.step, "failed", record.cost, record.cause)
                 case CallRecorded() if record.stage in (

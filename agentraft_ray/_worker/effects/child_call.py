@@ -514,6 +514,7 @@ class ChildCall(StepCall):
             actions=actions,
             accepted=accepted,
             score=result.totals.score,
+            answers=result.totals.answers,
             extra=replace(result.totals.extra, seconds=0.0),
         )
         has_acted = bool(result.effects) or result.totals.has_acting_children

@@ -243,6 +243,7 @@ class StepCall:
                 error=earlier.error,
                 actions=earlier.actions,
                 accepted=earlier.accepted,
+                answers=earlier.answers,
                 child=earlier.child,
             )
         if record.is_generated:
