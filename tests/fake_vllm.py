@@ -90,6 +90,10 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(500, {"error": {"message": "Internal server error"}})
         elif self.path == "/v1/chat/completions":
             self.respond(200, chat(body))
+        elif self.path == "/pooling":  # The vector has the numbers of the tokens 3 and 4.
+            vectors = [[ids.count(3), ids.count(4)] for ids in body["input"]]
+            rows = [{"index": index, "data": vector} for index, vector in enumerate(vectors)]
+            self.respond(200, {"data": rows})
         else:
             rows = [
                 classify(index, NAMES[body["model"]] in text)

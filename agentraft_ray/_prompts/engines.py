@@ -11,6 +11,9 @@ from agentraft_ray._providers.options import check_entry
 from agentraft_ray._providers.registry import VLLM, split_model
 from agentraft_ray._serving.settings import EngineOptions, EngineSettings
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._prompt import TRAINED
+
+_SERVED = (VLLM, TRAINED)
 
 
 class SelfHostedModels:
@@ -23,19 +26,31 @@ class SelfHostedModels:
         if not isinstance(given, Mapping | None):
             raise InvalidConfig(f"engine must be a dict of options, got {given!r:.100}.")
         self._entries: dict[str, Any] = dict(given or {})
-        if given and not any(name == VLLM or ":" in name for name in given):
+        if given and not any(name in _SERVED or ":" in name for name in given):
             self._entries = {VLLM: self._entries}
         for entry, options in self._entries.items():
-            if entry.partition(":")[0] != VLLM or not isinstance(options, Mapping):
+            if entry.partition(":")[0] not in _SERVED or not isinstance(options, Mapping):
                 raise InvalidConfig(
-                    f"Each entry of engine must map 'vllm' or 'vllm:ADDRESS' to a dict, got "
-                    f"{entry!r}: {options!r:.100}. Put the options of all models under 'vllm'."
+                    f"Each entry of engine must map 'vllm', 'trained' or such a model to a dict, "
+                    f"got {entry!r}: {options!r:.100}. Put the options of all models under 'vllm'."
                 )
         self._opened: dict[str, EngineSettings] = {}
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether the argument has any options."""
+        return bool(self._entries)
 
     def among(self, models: Iterable[str]) -> dict[str, EngineSettings]:
         """Return the settings of the self-hosted models. A model's first use reads its files."""
         return {model: self._open(model) for model in models if split_model(model)[0] == VLLM}
+
+    def options_of(self, model: str) -> EngineOptions | None:
+        """Return a model's options, which extend those of its kind, or None if it has no entry."""
+        entries = [self._entries.get(name) for name in (model.partition(":")[0], model)]
+        if entries == [None, None]:
+            return None
+        return cast("EngineOptions", {**(entries[0] or {}), **(entries[1] or {})})
 
     def check(self, models: Collection[str]) -> None:
         """Raise InvalidConfig if an option would be ignored."""
@@ -61,7 +76,6 @@ class SelfHostedModels:
         from agentraft_ray._serving.options import generator_settings  # noqa: PLC0415
 
         if model not in self._opened:
-            options = {**self._entries.get(VLLM, {}), **self._entries.get(model, {})}
             address = split_model(model)[1]
-            self._opened[model] = generator_settings(address, cast("EngineOptions", options))
+            self._opened[model] = generator_settings(address, self.options_of(model) or {})
         return self._opened[model]

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from agentraft_ray._prompts.classes import OutputClasses
 from agentraft_ray._prompts.schemas import (
     WRAPPER,
     RequestSchema,
@@ -56,6 +57,10 @@ class OutputFormat:
             full.is_strict,
             "" if plain.schema == full.schema else json.dumps(plain.schema),
         )
+
+    def classes(self, model: str) -> OutputClasses:
+        """Return the classes among which a model chooses, or raise InvalidConfig."""
+        return OutputClasses.of(self._schema, model, is_wrapped=self._is_wrapped)
 
     def schema_problem(self, data: Any) -> str:
         """Return the reason why data violates the JSON Schema, or ""."""

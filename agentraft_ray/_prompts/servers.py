@@ -2,21 +2,37 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar, cast
 
-from agentraft_ray._providers import PROVIDERS, check_base_url
+from agentraft_ray._providers import ProviderConfig, check_base_url
 from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.options import check_entry
-from agentraft_ray._providers.registry import server_address, split_model
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray._providers.registry import HOSTED_PROVIDERS, server_address, split_model
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 T = TypeVar("T")
 
 ByModel = str | Mapping[str, str] | None
 """One value for all models, or values by ``provider:name`` or provider."""
+
+
+class ModelUnavailable(AgentRaftError):
+    """A node lacks a model's SDK or credentials. The run waits, as it does for an invalid key."""
+
+
+def require_provider(config: ProviderConfig) -> None:
+    """Raise ModelUnavailable unless this node can call a hosted model."""
+    has_key = config.api_key is not None or config.base_url is not None
+    if problem := HOSTED_PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
+        raise ModelUnavailable(
+            f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
+            f"{problem}"
+        )
 
 
 @dataclass(frozen=True)
@@ -28,7 +44,7 @@ class Servers:
 
     def __post_init__(self) -> None:
         for argument, entry in self._entries():
-            if entry not in PROVIDERS and not split_model(str(entry))[0]:
+            if entry not in HOSTED_PROVIDERS and not split_model(str(entry))[0]:
                 raise InvalidConfig(
                     f"Each entry of {argument} must be a provider or 'provider:name', got "
                     f"{entry!r}. For a compatible server, write 'openai:{entry}'."

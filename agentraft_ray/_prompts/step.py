@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ from agentraft_ray._prompts.candidates import CandidateSearch, chosen_reply
 from agentraft_ray._prompts.engines import SelfHostedModels
 from agentraft_ray._prompts.escapes import check_escapes
 from agentraft_ray._prompts.inputs import with_decoded_media
+from agentraft_ray._prompts.models import StepModels, as_final_error
 from agentraft_ray._prompts.output import OutputFormat
 from agentraft_ray._prompts.retries import (
     Resampling,
@@ -23,7 +23,7 @@ from agentraft_ray._prompts.retries import (
     resampling_for,
 )
 from agentraft_ray._prompts.row_text import row_texts
-from agentraft_ray._prompts.servers import Servers
+from agentraft_ray._prompts.servers import Servers, require_provider
 from agentraft_ray._prompts.template import (
     check_attached,
     check_names,
@@ -33,7 +33,6 @@ from agentraft_ray._prompts.template import (
 )
 from agentraft_ray._prompts.whole_reply import whole_reply
 from agentraft_ray._providers import (
-    PROVIDERS,
     ProviderConfig,
     ProviderLimits,
     StopReason,
@@ -44,8 +43,7 @@ from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions
-from agentraft_ray._providers.output_limits import FIRST_TOKENS
-from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
+from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
 from agentraft_ray._serving.settings import EngineOptions
@@ -58,25 +56,21 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
+from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.errors import (
-    AgentRaftError,
     InvalidConfig,
     NonRetryableError,
     OutputMismatch,
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
+from agentraft_ray.pipeline._prompt import Prompt, PromptFunction, may_abstain
 from agentraft_ray.taxonomy import ErrorType, FaultKind
 
 _Parts = Sequence[str | File]
 
 _MAX_CONNECTIONS = 1_000  # The limit on the threads and connections of a Bedrock client.
 _MAX_PREPARED = 256
-
-
-class ModelUnavailable(AgentRaftError):
-    """A node lacks a model's SDK or credentials. The run waits, as it does for an invalid key."""
 
 
 def llm(
@@ -94,6 +88,7 @@ def llm(
     region: str | None = None,
     timeout_s: float = FLEX_TIMEOUT_S,
     engine: EngineOptions | Mapping[str, EngineOptions] | None = None,
+    min_probability: float | None = None,
 ) -> Prompt:
     """Return a step function that sends one prompt to a model and returns the typed reply.
 
@@ -122,7 +117,10 @@ def llm(
             ``vllm:ADDRESS`` is a model that AgentRaft runs on the cluster or as a child process,
             from a folder, a Hugging Face id or the URL of an object store.
             With `Vote(voters=)`, each sample calls its voter instead. A list is short for stages of
-            one voter, so each rejection moves to the next model.
+            one voter, so each rejection moves to the next model. It may start with
+            models that answer if they are sure of a class, and otherwise abstain:
+            ``trained:ADDRESS`` for a classifier of `train_verifier`, and ``system-one:NAME`` or
+            ``openai-decisions:NAME`` for a decision model.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
             Schema. The request uses the strongest output format that the server accepts.
         system: The template of the system prompt. Its values must not be files.
@@ -149,7 +147,12 @@ def llm(
         timeout_s: The time limit of one request. The default of 900 seconds suits the flex tier.
             It grows in proportion if the default token limit is raised beyond 16,384.
         engine: The server's settings for ``vllm:`` models, such as ``{"gpus": 0.5}``, or a dict of
-            such settings by ``vllm:ADDRESS``. They are the options of `VLLMVerifier`.
+            such settings by ``vllm:ADDRESS``. They are the options of `VLLMVerifier`. An entry
+            ``trained`` runs a classifier on such a server, instead of in the step's process.
+        min_probability: The probability, from 0 to 1, below which a model abstains. For a
+            classifier, it is ``p1 / (p1 + p2)`` of the two likeliest classes, and defaults to the
+            threshold that training has chosen. For a decision model, it is the probability of the
+            likeliest class in the least sure field, and defaults to 0.95.
 
     Raises:
         InvalidConfig: An argument is invalid, or the templates have no placeholder or use the
@@ -158,79 +161,51 @@ def llm(
     if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
     placeholders = placeholders_of(prompt, system)
-    models = tuple(model) if isinstance(model, list | tuple) else ()
-    default = None if models or model is None else str(model)
+    if isinstance(model, str) and may_abstain(model):
+        model = [model]
+    listed = tuple(map(str, model)) if isinstance(model, list | tuple) else ()
     form = OutputFormat(output)
-    servers = Servers(base_url, api_key)
-    own_options = RequestOptions(options)
-    self_hosted = SelfHostedModels(engine)
-    limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
     # Prompts with the same purpose have replies of similar length.
     purpose = (system, prompt if isinstance(prompt, str) else getattr(prompt, "__qualname__", ""))
 
-    def config_of(model: str | None) -> ProviderConfig:
-        provider, name = split_model(str(model))
-        if not provider:
-            raise InvalidConfig(
-                f"model must be 'provider:name' with one of {', '.join(STEP_PROVIDERS)}, got "
-                f"{model!r}. Pass model= or Vote(voters=). For a compatible server, use "
-                "'openai:name' with base_url."
-            )
-        key = servers.key_of(str(model))
-        url = servers.url_of(str(model))
-        config = ProviderConfig(
-            provider,
-            name,
-            key,
-            region,
-            url,
-            temperature,
-            max_tokens or FIRST_TOKENS,
-            limits,
-            reply=form.request,
-            options_json=own_options.json_of(str(model)),
-        )
-        return self_hosted.routed(config, max_tokens) if provider == VLLM else config
+    async def filled_in(ctx: StepContext) -> tuple[str, _Parts]:
+        parts = await _parts_of(prompt, ctx)
+        return render_system(system, prompt, ctx) if system else "", parts
 
-    checked: list[list[str]] = []
-
-    def check_voters(stages: Sequence[Sequence[str]]) -> None:
-        voters = [name for stage in stages for name in stage]
-        if models and not (voters and {*voters} <= {*models}):
-            raise InvalidConfig(
-                "llm(model=[...]) must be the function of a Step without other voters, because the "
-                "list becomes that step's vote. Pass one model, or name the models only in Vote."
-            )
-        configs = map(config_of, [*voters, *([default] if default or not voters else [])])
-        called = [f"{config.provider}:{config.model}" for config in configs]
-        # Audits and evaluations run a valid step with only some of its voters.
-        if any({*called} <= {*earlier} for earlier in checked):
-            return
-        servers.check(called)
-        own_options.check(called)
-        self_hosted.check(called)
-        checked.append(called)
-
-    def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
-        # `Step` cannot check a function that other code calls.
-        if base_url or api_key or models or options or engine:
-            with _as_final_error():
-                check_voters(stages or [[str(name)]])
-        return config_of(name)
+    models = StepModels(
+        listed=listed,
+        default=None if listed or model is None else str(model),
+        form=form,
+        servers=Servers(base_url, api_key),
+        options=RequestOptions(options),
+        self_hosted=SelfHostedModels(engine),
+        limits=ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS),
+        region=region,
+        temperature=temperature,
+        max_tokens=max_tokens,
+        min_probability=min_probability,
+        prompt_id=short_digest(prompt if isinstance(prompt, str) else "", system),
+        render=filled_in,
+    )
 
     async def step(ctx: StepContext) -> Any:
-        votes = isinstance(ctx.host, RunningStep) and ctx.host.votes
-        name = ctx.voter or default
-        sender = _sender(prepare, name, ctx.voters, purpose, grows=max_tokens is None, votes=votes)
-        parts = unhinted = await _parts_of(prompt, ctx)
-        text = _text_of(parts)
-        filled = render_system(system, prompt, ctx) if system else ""
+        host = ctx.host if isinstance(ctx.host, RunningStep) else None
+        # A run that started before its step got a first stage has no voter.
+        name = ctx.voter or models.default or (host.model_of(declared) if host else None)
+        if any(map(may_abstain, [name] if name else listed)):
+            with as_final_error(), _untimed_model_waits(ctx):
+                return await models.first_stages.answer(declared, ctx)
+        votes = host is not None and host.votes
+        grows = max_tokens is None
+        sender = _sender(models.prepare, name, ctx.voters, purpose, grows=grows, votes=votes)
+        filled, unhinted = await filled_in(ctx)
+        text = _text_of(unhinted)
         # The description of the output is no template.
         sent = filled + instructions.removeprefix(system)
         read = partial(_data_in, form, filled + text, ctx)
         retry = await search.for_retry(ctx, declared, sent, text, read)
-        parts = _followed_by(parts, correction_by_reviewers(ctx) if retry else correction(ctx))
+        parts = _followed_by(unhinted, correction_by_reviewers(ctx) if retry else correction(ctx))
         text = _text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
         with _untimed_model_waits(ctx):
@@ -241,20 +216,14 @@ def llm(
             return read(reply, await row_texts(reply, [filled, *unhinted], system, prompt))
         return _validated(read(reply), declared, ctx)
 
-    named = models if default is None else (default,)
-    configs = [*map(config_of, named)]
-    search = CandidateSearch(candidates, configs[0] if default else None)
-    settings = {
+    search = CandidateSearch(
+        candidates, models.config_of(models.default) if models.default else None
+    )
+    settings: dict[str, object] = {
         "prompt": prompt,
         "instructions": instructions,
         "format": form.request.schema_json,
-        "model": default,
-        "options": own_options.version,
-        "temperature": temperature,
         **({"candidates": candidates} if candidates else {}),
-        "servers": servers.addresses(),
-        "region": region,
-        "weights": [it.version for it in self_hosted.among([default or ""]).values()] or None,
     }
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
@@ -264,28 +233,22 @@ def llm(
         function=None if isinstance(prompt, str) else prompt,
         system=system,
         output=output,
-        models=named,
+        models=models.named,
         placeholders=placeholders,
-        escalates=bool(models),
+        escalates=bool(listed),
         instructions=instructions,
-        settings=settings,
-        check_voters=check_voters,
+        settings=settings | models.settings(),
+        pilot_settings=lambda default: settings | models.pilot_settings(default),
+        first_stages=models.first_stages.among,
+        id=models.prompt_id,
+        check_voters=models.check_voters,
         check_names=partial(check_names, placeholders),
-        engines=self_hosted.among,
+        engines=models.self_hosted.among,
         run=step,
         schema_shape=form.shape,
         schema_problem=form.schema_problem,
     )
     return declared
-
-
-@contextmanager
-def _as_final_error() -> Iterator[None]:
-    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
-    try:
-        yield
-    except InvalidConfig as error:
-        raise NonRetryableError(str(error)) from None
 
 
 def _untimed_model_waits(ctx: StepContext) -> AbstractContextManager[None]:
@@ -413,14 +376,10 @@ async def _reply(
 
     A failure that the same request would repeat is final, unless other samples of a vote follow.
     """
-    has_key = config.api_key is not None or config.base_url is not None
     if config.provider == VLLM:
         grows = False  # The default limit is already the model's context.
-    elif problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
-        raise ModelUnavailable(
-            f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
-            f"{problem}"
-        )
+    else:
+        require_provider(config)
     try:
         if grows:
             reply = await whole_reply(config, system, prompt, purpose)

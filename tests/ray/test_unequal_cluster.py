@@ -32,9 +32,12 @@ from agentraft_ray._serving.addresses import publish
 from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import RulesVerifier, Scaling, VLLMVerifier
 from tests.fake_vllm import events, servers
+from tests.prompts.teams import LARGE, sort
 from tests.prompts.test_self_hosted import instruct, numbered, prompts
+from tests.prompts.test_trained_stage import first_stage
 from tests.serving.test_served_models import adapter, model
 from tests.unequal_cluster import UnequalCluster, until
 from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
@@ -403,3 +406,19 @@ def test_ray_options_choose_the_node(
     digest = verifier.engines()[0].digest
     assert [any(home.rglob(digest)) for home in unequal.gpu_nodes.values()] == [False, True]
     unequal.replace_gpu_node()
+
+
+@pytest.mark.usefixtures("rejecting")
+async def test_first_stage_runs_on_the_fleet_for_workers_without_pytorch(
+    unequal: UnequalCluster, cluster: Cluster, tmp_path: Path
+) -> None:
+    first_stage(folder := tmp_path / "teams", control=str(tmp_path))
+    publish(folder, address := unequal.address("teams"))
+    shutil.rmtree(folder)
+    rows = [{"text": "parcel parcel parcel"}, {"text": "invoice parcel"}]
+    async with ModelServer(lambda _: Reply(verdict={"value": "login"})) as server:
+        step = Step("sort", sort(server, [f"trained:{address}", LARGE]))
+        async with wrap(step, cluster=cluster) as coordinator:
+            results = [await coordinator.run(Task("Sort", row)) for row in rows]
+    answers = [(result.output, result.steps[0].model) for result in results]
+    assert answers == [("delivery", f"trained:{address}"), ("login", LARGE)]

@@ -6,6 +6,7 @@ the encoder's token vectors.
 
 from __future__ import annotations
 
+import heapq
 import json
 import math
 from collections.abc import Mapping, Sequence
@@ -156,14 +157,29 @@ class Classifier:
 
     def doubt(self, vector: Sequence[float], key: str, output: str) -> Doubt:
         """Return ``p(rival) / (p(rival) + p(output))`` for a row's mean vector, key and class."""
+        logits = self._logits(vector, key)
+        if (own := logits.pop(output, None)) is None:
+            return Doubt(1.0, None)
+        rival = max(logits, key=logits.__getitem__)
+        return Doubt(_share(logits[rival], own), rival)
+
+    def best(self, vector: Sequence[float], key: str) -> tuple[str, float]:
+        """Return a row's best class, and ``p1 / (p1 + p2)`` for that class and the runner-up."""
+        logits = self._logits(vector, key)
+        first, second = heapq.nlargest(2, logits, key=logits.__getitem__)
+        return first, _share(logits[first], logits[second])
+
+    def _logits(self, vector: Sequence[float], key: str) -> dict[str, float]:
+        """Return the logit of each class that the row's fold has learned."""
         fold = fold_of(key)
         every_logit = self.weight[fold] @ vector + self.bias[fold]
-        logits = {
+        return {
             name: float(every_logit[at])
             for at, name in enumerate(self.config.classes)
             if self.bias[fold, at] != UNSEEN_BIAS
         }
-        if (own := logits.pop(output, None)) is None:
-            return Doubt(1.0, None)
-        rival = max(logits, key=logits.__getitem__)
-        return Doubt((1 + math.tanh((logits[rival] - own) / 2)) / 2, rival)  # It cannot overflow.
+
+
+def _share(logit: float, other: float) -> float:
+    """Return the probability of the first of two classes, in a form that cannot overflow."""
+    return (1 + math.tanh((logit - other) / 2)) / 2
