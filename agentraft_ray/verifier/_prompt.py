@@ -39,6 +39,7 @@ __all__ = [
     "PromptContext",
     "attached_files",
     "compact",
+    "decision_state",
     "letter_prompt",
     "system_prompt",
     "user_prompt",
@@ -482,12 +483,13 @@ def letter_prompt(
 
     It has no fence, because a tag that depends on the row would defeat the server's prefix cache.
     """
-    sections = [
-        rubric.instruction,
-        _ABOUT_CALLS if context.calls else "",
-        *_sections(context, window, number, count),
-        f"{_END} one letter.",
-    ]
+    parts = [rubric.instruction, decision_state(context, window, number, count)]
+    return "\n\n".join(filter(None, [*parts, f"{_END} one letter."]))
+
+
+def decision_state(context: PromptContext, window: str, number: int = 1, count: int = 1) -> str:
+    """Return the sections of a `letter_prompt`, about which a decision model answers questions."""
+    sections = [_ABOUT_CALLS if context.calls else "", *_sections(context, window, number, count)]
     return "\n\n".join(
         it if isinstance(it, str) else f"{it[0]}\n{marked(it[1])}" for it in sections if it
     )

@@ -45,7 +45,7 @@ def typed(value: object) -> Reply:
 
 @contextlib.contextmanager
 def hosted_models(script: Callable[[ProviderRequest], Reply]) -> Iterator[None]:
-    """Send the requests for OpenAI and Anthropic to a scripted server in another thread."""
+    """Send the requests for hosted models to a scripted server in another thread."""
     with (
         start_blocking_portal() as portal,
         portal.wrap_async_context_manager(ModelServer(script)) as server,
@@ -55,4 +55,5 @@ def hosted_models(script: Callable[[ProviderRequest], Reply]) -> Iterator[None]:
         for provider in ("openai", "anthropic"):
             patch.setenv(f"{provider.upper()}_API_KEY", "test")
             patch.setenv(f"{provider.upper()}_BASE_URL", server.base_url(provider))
+        patch.setenv("TYPESAFE_BASE_URL", server.address)
         yield

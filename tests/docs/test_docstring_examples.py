@@ -32,6 +32,7 @@ WITH_OWN_TEST = ("Audit", "Batch", "evaluate", "VLLMVerifier", "Cluster", "Train
 APOLOGY = Reply(text="We are sorry, and will ask the courier.")
 # An example must request exactly these replies.
 REPLIES = {
+    "DecisionVerifier": [typed("billing"), Reply(probabilities=[{"delivery": 0.9}])],
     "LLMVerifier": [
         Reply(text="We will refund your order."),
         Reply(verdict=PASS | {"verdict": "SCOPE_CREEP", "hint": "Promise no refund."}),

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.agreement import Comparer
 from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
-from agentraft_ray._values.shapes import kind_of
+from agentraft_ray._values.shapes import Shape, kind_of
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.pipeline._prompt import PromptText
@@ -377,6 +378,11 @@ def _prompt_text(given: object) -> PromptText:
 @dataclass(kw_only=True)
 class _Placeholder(Step):
     stored_prompts: tuple[PromptText, ...] = ()
+    stored_shape: bytes = b""
+
+    @cached_property
+    def class_fields(self) -> dict[str, list[Any]]:
+        return Shape.decode(self.stored_shape).class_fields() if self.stored_shape else {}
 
     @property
     def prompt_texts(self) -> tuple[PromptText, ...]:
@@ -390,6 +396,7 @@ def placeholder_step(
     may_be_empty: bool,
     is_typed: bool,
     prompts: Sequence[PromptText] = (),
+    shape: bytes = b"",
 ) -> Step:
     """Return a step that has the settings which verifiers read, and no code."""
     vote = Vote(margin=1) if is_typed else None  # A vote with a declared output type is typed.
@@ -401,6 +408,7 @@ def placeholder_step(
         may_be_empty=may_be_empty,
         vote=vote,
         stored_prompts=tuple(prompts),
+        stored_shape=shape,
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from cachetools import LRUCache, cached
 
 from agentraft_ray._serving.encoders.classifier import Classifier, read_config
-from agentraft_ray._serving.encoders.tokenizer import Tokenizer
+from agentraft_ray._serving.encoders.loaded import MAX_CACHED_MODELS, classifier_of, tokenizer_of
 from agentraft_ray._serving.model_files import TRAINING_RECORD, ModelFiles
 from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray._serving.settings import (
@@ -51,7 +51,6 @@ from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, named_values
 __all__ = ["ModelVerifier"]
 
 _MIN_TIMEOUT_S = 0.001
-_MAX_CACHED_MODELS = 16
 
 
 _Question = str | list[int]
@@ -115,6 +114,11 @@ class ModelVerifier(ThresholdVerifier):
     def is_classifier(self) -> bool:
         """Whether the model predicts the step's class from its inputs."""
         return self._settings.mode == "embed"
+
+    @property
+    def class_model(self) -> str:
+        """The digest of the model's files, by which a step recognizes its own first stage."""
+        return self._model.files.digest
 
     def _may_read_goal(self, criticality: Criticality) -> bool:
         return not self.is_classifier or "goal" in _input_names(self._model.files)
@@ -237,7 +241,7 @@ class ModelVerifier(ThresholdVerifier):
 
     def _read_row(self, request: VerifyInput) -> _ClassRow | str:
         """Return the classifier's view of a request, or the reason for an abstention."""
-        classifier = _classifier_of(self._model.files)
+        classifier = classifier_of(self._model.files)
         field = classifier.config.field
         inputs = classifier.config.inputs
         values = named_values(request, inputs.names)
@@ -250,7 +254,7 @@ class ModelVerifier(ThresholdVerifier):
             return f"the output has no class in {field!r}" if field else "the output is not a class"
         if flaw := inputs.flaw(values):
             return flaw
-        tokens, is_cut = _tokenizer_of(self._model.files).start_of(
+        tokens, is_cut = tokenizer_of(self._model.files).start_of(
             inputs.text(values), self._settings.max_prompt_tokens
         )
         return _ClassRow(classifier, output, inputs.key(values), tokens, is_cut)
@@ -290,7 +294,7 @@ class ModelVerifier(ThresholdVerifier):
             if self._settings.mode != "head":
                 yield texts, left_out
                 continue
-            windows = list(map(_tokenizer_of(self._model.files).encode, texts))
+            windows = list(map(tokenizer_of(self._model.files).encode, texts))
             if all(len(window) <= self._settings.max_prompt_tokens for window in windows):
                 yield windows, left_out
 
@@ -334,20 +338,7 @@ def _left_s(request: VerifyInput, started: float) -> float:
     return max(_MIN_TIMEOUT_S, time_limit_s(request) - (time.perf_counter() - started))
 
 
-# These parts are not attributes, because a cluster receives the verifier in pickled form.
-@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
-def _tokenizer_of(files: ModelFiles) -> Tokenizer:
-    assert files.base is not None
-    return Tokenizer(files.base.read("tokenizer.json"))
-
-
-@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
-def _classifier_of(files: ModelFiles) -> Classifier:
-    assert files.base is not None
-    return Classifier.read(files.base)
-
-
-@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
+@cached(LRUCache(MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
 def _input_names(files: ModelFiles) -> Sequence[str]:
     assert files.base is not None
     return read_config(files.base).inputs.names

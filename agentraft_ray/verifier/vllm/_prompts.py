@@ -6,7 +6,6 @@ import json
 import re
 import string
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -15,10 +14,9 @@ from typing import Any, NamedTuple
 from agentraft_ray._serving.encoders.classifier import INPUT_VERSION
 from agentraft_ray._serving.settings import LabelRequest, Mode
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import leaves, windows
-from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.pipeline._placeholders import value_of
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._placeholders import plain_value, values_named
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
@@ -97,17 +95,11 @@ def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
 
     They are plain data, as in the logs that training reads.
     """
-    outputs = dict(request.history)
-    values = {}
-    for name in names:
-        with suppress(NonRetryableError):
-            value = (
-                request.arguments[name]
-                if name in request.arguments
-                else value_of(name, request.task, outputs)
-            )
-            values[name] = value if type(value) is str else decode_output(encode_output(value))
-    return values
+    arguments = request.arguments
+    others = [name for name in names if name not in arguments]
+    values = values_named(others, request.task, dict(request.history))
+    values |= {name: plain_value(arguments[name]) for name in names if name in arguments}
+    return {name: values[name] for name in names if name in values}
 
 
 class WindowPrompts(NamedTuple):

@@ -47,11 +47,11 @@ def encoder(folder: Path, **config: Any) -> Path:
     return folder
 
 
-def classifier(folder: Path, name: str = "text") -> Path:
+def classifier(folder: Path, name: str = "text", **settings: Any) -> Path:
     """Save a classifier whose logits are the numbers of the words "invoice" and "parcel"."""
     config = ClassifierConfig("", ClassInputs((name,), (name,)), ('"billing"', '"delivery"'))
     layers = np.stack([np.eye(2, dtype=np.float32)] * FOLDS), np.zeros((FOLDS, 2), np.float32)
-    Classifier(config, *layers).save(encoder(folder, architectures=["BertModel"]))
+    Classifier(config, *layers).save(encoder(folder, architectures=["BertModel"], **settings))
     return folder
 
 
