@@ -203,12 +203,19 @@ def _execution_options(command: Command) -> Command:
 @click.argument("pipeline", required=False)
 @click.argument("rows", metavar="[INPUT]", required=False)
 @click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
+@click.option(
+    "--sample",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Run only N random rows that have not run yet, for example as a pilot for training.",
+)
 @input_options
 @_execution_options
 def run(
     pipeline: str | None,
     rows: str | None,
     name: str | None,
+    sample: int | None,
     id_column: str | None,
     answer_column: str | None,
     goal: str | None,
@@ -243,8 +250,8 @@ def run(
     job = _Job(name, **options)
     return job.execute(
         pipeline or "",
-        lambda opened: opened.plan(allow=job.allow),
-        lambda opened, shared: opened.run(**shared),
+        lambda opened: opened.plan(allow=job.allow, sample=sample),
+        lambda opened, shared: opened.run(sample=sample, **shared),
         rows=rows,
         id_column=id_column,
         answer_column=answer_column,
@@ -821,6 +828,8 @@ def _print_status(
     )
     if status.reason:
         printer.line(status.reason)
+    for warning in status.warnings:
+        printer.line(f"Warning: {warning}")
     if causes:
         printer.table(
             ("rows", "cause"),

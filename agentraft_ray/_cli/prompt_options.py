@@ -16,9 +16,10 @@ from agentraft_ray._providers.registry import VLLM, split_model
 from agentraft_ray._serving.settings import PROGRAM_OPTIONS
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
+from agentraft_ray.pipeline._prompt import TRAINED, may_abstain
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_STORED_OPTIONS = ("base_url", "engine", "max_tokens", "model", "stream")
+_STORED_OPTIONS = ("base_url", "engine", "max_tokens", "min_probability", "model", "stream")
 
 
 class PromptJob(NamedTuple):
@@ -47,9 +48,12 @@ class PromptJob(NamedTuple):
         if "engine" in options:
             options["engine"] = _engine_options(options["engine"])
         if options.pop("stream", False):
-            options["options"] = {model: {"stream": True} for model in self.models}
+            streamed = [model for model in self.models if not may_abstain(model)]
+            options["options"] = {model: {"stream": True} for model in streamed}
         answer = llm(self.template, output=self.output, **options)
-        vote = Vote(voters=self.models) if len(self.models) > 1 else None
+        stages = [[model] for model in self.models if may_abstain(model)]
+        stages += filter(None, [[model for model in self.models if not may_abstain(model)]])
+        vote = Vote(voters=stages) if len(self.models) > 1 else None
         return Pipeline([Step("answer", answer, vote=vote)], name="prompt")
 
     @property
@@ -113,7 +117,8 @@ def prompt_options(command: Command) -> Command:
         "models",
         multiple=True,
         metavar="PROVIDER:NAME",
-        help="The model for --prompt. Repeat it to let several models vote.",
+        help="The model for --prompt. Repeat it to let several models vote. A trained: classifier "
+        "answers first, if it is sure.",
     )
     @click.option("--base-url", help="The URL of a compatible server for --model.")
     @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
@@ -123,10 +128,15 @@ def prompt_options(command: Command) -> Command:
         default=None,
         help="Stream the replies, for a gateway that closes silent connections.",
     )
+    @click.option(
+        "--min-probability",
+        type=click.FloatRange(0, 1),
+        help="The probability below which a model that answers first abstains.",
+    )
     @engine_option
     @functools.wraps(command)
     def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
-        names = ("models", "base_url", "max_tokens", "stream", "engine")
+        names = ("models", "base_url", "max_tokens", "stream", "min_probability", "engine")
         given = {name: kwargs.pop(name) for name in names}
         options = {name: value for name, value in given.items() if value not in (None, ())}
         if (prompt or schema or options.keys() - {"engine"}) and not (
@@ -171,8 +181,12 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
     # A cluster's workers may lack the variable, and would send the rows to the provider instead.
     urls = _urls_in_environment(models)
     defaults: dict[str, Any] = {"base_url": urls}
+    hosted = [model for model in models if not model.startswith(f"{TRAINED}:")]
+    if len(hosted) == 1:
+        defaults["base_url"] = urls.get(hosted[0])
     if len(models) == 1:
-        defaults = {"model": models[0], "base_url": urls.get(models[0])}
-    addresses = [name for provider, name in map(split_model, models) if provider == VLLM]
+        defaults["model"] = models[0]
+    parts = [model.partition(":") for model in models]
+    addresses = [address for kind, _, address in parts if kind in (VLLM, TRAINED)]
     folders = [address for address in addresses if Path(address).is_dir()]
     return PromptJob(template, output, models, defaults | options, folders)

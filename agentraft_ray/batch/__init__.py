@@ -3,7 +3,7 @@
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._plan import BatchPlan, Risk
-from agentraft_ray.batch._report import AnswerCounts, BatchReport, StepCounts
+from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
 from agentraft_ray.batch._results import (
     BatchRow,
     BatchState,
@@ -29,6 +29,7 @@ __all__ = [
     "RowFilter",
     "RowOutcome",
     "RowStatus",
+    "StageReport",
     "StepCounts",
     "list_batches",
 ]

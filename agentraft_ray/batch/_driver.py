@@ -74,8 +74,8 @@ _BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concur
 _TICK_S = 0.5
 # A driver writes after this time without a change. It then reports a full store itself, even if
 # only the coordinators of a cluster have other writes pending.
-_SHORTAGE_S = 2.0
 _PROBE_S = 30.0
+_SHORTAGE_S = 2.0
 _ADMISSION_POLL_S = 0.1
 # A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3

@@ -310,4 +310,5 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         earlier_extra=last.extra,
         grades=None,
         steps={},
+        answers=None,
     )

@@ -174,6 +174,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         kept=None if result.success else entry.kept,
         accepted=totals.accepted,
         steps=totals.steps,
+        answers=totals.answers,
         score=totals.score,
         finding=_short(totals.finding),
         edited_by=totals.edited_by,

@@ -55,6 +55,7 @@ class BatchPlan:
         stale: The rows whose result or unfinished run belongs to another version of the pipeline.
         gone: The rows that the input no longer contains.
         erased: The rows that were erased, and never run again.
+        unsampled: The number of rows in `new` that do not start, because of `sample`.
         withdrawn: The number of unfinished rows that leave the input with this command.
         renamed: The number of documents that have a new path, and keep their row.
         renamed_ids: The new ids of the first ten such rows, by their old ids.
@@ -90,6 +91,7 @@ class BatchPlan:
     stale: int = 0
     gone: int = 0
     erased: int = 0
+    unsampled: int = 0
     withdrawn: int = 0
     renamed: int = 0
     renamed_ids: dict[str, str] = field(default_factory=dict)
@@ -128,6 +130,8 @@ class BatchPlan:
                 f"{self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
                 f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again"
             )
+        if self.new and self.unsampled:
+            counts += f"; a sample of {self.new - self.unsampled:,} new rows starts"
         if self.checked:
             counts += f"; {self.checked:,} only to check"
         if self.renamed:

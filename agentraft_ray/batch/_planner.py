@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
@@ -72,6 +73,7 @@ class PlanRequest:
         is_version_chosen: Whether the command itself asks for this version beside others.
         has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
+        sample: The number of random rows to start, or 0 for all rows.
     """
 
     pipeline: str
@@ -84,6 +86,7 @@ class PlanRequest:
     has_bound: bool = False
     shows_progress: bool = False
     new_checks: NewChecks | None = None
+    sample: int = 0
 
 
 class Planner:
@@ -118,6 +121,7 @@ class Planner:
         self._turnover = Turnover(logs, table, request.settings, head.size)
         self._removed_columns: set[str] = set()
         self._dropped_columns: set[str] = set()
+        self.sample_end = ""  # See `Head`. It is known after `plan`.
 
     @property
     def input_id(self) -> str:
@@ -257,6 +261,9 @@ class Planner:
                             await self._classify(entry, is_selected=not is_whole)
                     await self._count_queued_rows()
                     advance(len(entries))
+        stops = await self._turnover_stops() | self._stops()
+        if self._request.sample:
+            self._draw_sample()
         return BatchPlan(
             **self._counts,
             renamed_ids=self._renamed_ids,
@@ -266,8 +273,15 @@ class Planner:
             effects=dict(self._effects.most_common()),
             skipped=self._skipped,
             dropped_columns=tuple(sorted(self._dropped_columns)),
-            stops=await self._turnover_stops() | self._stops(),
+            stops=stops,
         )
+
+    def _draw_sample(self) -> None:
+        head = self._head
+        size = self._request.sample
+        is_interrupted = head.sample_size == size and head.has_work
+        self.sample_end = head.sample_end if is_interrupted else self._spool.unstarted_key(size)
+        self._counts["unsampled"] = self._spool.omit_after(self.sample_end)
 
     async def _turnover_stops(self) -> dict[Risk, str]:
         if self._allows("changed_input"):
@@ -331,7 +345,7 @@ class Planner:
             new.status == "pending" or (new.status == "failed" and bool(row and row.task))
         )
         if self._has_input and row and not new.log_index and (is_selected or selection is None):
-            self._spool.start(old.position)
+            self._spool.start(old.position, old.key if is_startable else None)
             self._risks["starting"] += is_startable
         kind = self._kind(seen, is_missing=is_missing, is_startable=is_startable)
         self._counts[kind] += 1
@@ -351,7 +365,8 @@ class Planner:
             self._counts["ignored"] += self._differs_from_reference(old, row)
 
     def _of_other_versions(self, entries: Sequence[Entry]) -> list[Entry]:
-        return [it for it in entries if it.log_index and it.version != self._request.version]
+        version = self._request.version
+        return [it for it in entries if it.log_index and not covers(version, it.version)]
 
     async def _expired_among(self, entries: Sequence[Entry]) -> set[int]:
         """Return the positions of the unchanged rows of other versions whose logs have expired."""

@@ -7,14 +7,17 @@ from collections.abc import AsyncIterable, Iterator, Mapping
 from dataclasses import asdict, astuple, dataclass
 from typing import Any
 
+from msgspec import structs
+
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN, REDRAWN, ROLLBACK, STOPPED
+from agentraft_ray._protocol.records import Answers, StageUse
 from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["AnswerCounts", "BatchReport", "StepCounts", "report_of"]
+__all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "report_of"]
 
 _COLUMNS = {
     AT_ONCE: "at_once",
@@ -62,6 +65,28 @@ class StepCounts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StageReport:
+    """The use of one stage of a step, in the rows' latest runs and their child runs.
+
+    Attributes:
+        rows: The rows that have reached the stage.
+        answered: The rows whose committed output is from the stage.
+        abstained: The rows on which the stage has abstained.
+        spot_checks: The rows of which the stage was sure, but which a later stage has answered, so
+            that the batch can compare both.
+        differing: The spot checks in which the answers differ.
+        cost: The cost of the stage's replies, and of their verdicts.
+    """
+
+    rows: int
+    answered: int
+    abstained: int
+    spot_checks: int
+    differing: int
+    cost: CostView
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BatchReport:
     """A printable summary of what verification did. Each row has exactly one outcome.
 
@@ -71,6 +96,7 @@ class BatchReport:
         repaired: The corrected rows, by their last repair, such as "extract: retry 1",
             "sql: stage 2", "sql: vote" (the first voter was outvoted) or "rollback".
         steps: The counts of each step by name, if the pipeline has several steps.
+        stages: The stages of the steps with voters, by names such as "sort: openai:gpt-6-luna".
         redrawn: The number of results that were drawn again, so that no error bound covers them.
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         cost: The cost of all rows.
@@ -91,6 +117,7 @@ class BatchReport:
     outcomes: dict[RowOutcome, int]
     repaired: dict[str, int]
     steps: dict[str, StepCounts]
+    stages: dict[str, StageReport]
     redrawn: int
     blocked_actions: int
     cost: CostView
@@ -140,6 +167,20 @@ class BatchReport:
                 yield "  if verification intervened before the last step's first reply."
         if self.steps:
             yield from _table("Steps:", self.steps)
+        if self.stages:
+            yield "Stages:"
+            for name, stage in self.stages.items():
+                yield f"  {name}"
+                yield f"    {_stage_text(stage)}"
+
+
+def _stage_text(stage: StageReport) -> str:
+    parts = [f"answered {stage.answered:,} of {stage.rows:,} rows"]
+    if stage.abstained:
+        parts.append(f"abstained on {stage.abstained:,}")
+    if stage.spot_checks:
+        parts.append(f"differed in {stage.differing:,} of {stage.spot_checks:,} spot checks")
+    return f"{', '.join(parts)}; cost: {cost_text(stage.cost)}"
 
 
 def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterator[str]:
@@ -165,6 +206,7 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     blocked = 0
     redrawn = 0
     steps = defaultdict[str, Counter[str]](Counter)
+    stages = defaultdict[str, StageUse](StageUse)
     async for entry in entries:
         outcomes[entry.outcome] += 1
         if entry.outcome == "corrected":
@@ -175,6 +217,8 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         redrawn += entry.status == "succeeded" and entry.accepted == REDRAWN
         for name, how in entry.steps.items():
             steps[name].update([_COLUMNS.get(how, "retry")] if how else [])
+        for name, use in (entry.answers or Answers()).stages.items():
+            stages[name] += use
         if entry.is_gradable:
             first, last = entry.grades or ("unmeasured", "unmeasured")
             before[first] += 1
@@ -186,6 +230,10 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         outcomes=outcomes,
         repaired=dict(sorted(repaired.items())),
         steps={name: StepCounts(**counts) for name, counts in steps.items()},
+        stages={
+            name: StageReport(**structs.asdict(use.counts), cost=use.cost.view())
+            for name, use in stages.items()
+        },
         redrawn=redrawn,
         blocked_actions=blocked,
         cost=cost.cost().view(),

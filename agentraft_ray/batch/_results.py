@@ -65,6 +65,9 @@ class BatchRow:
         score: How suspect the row's latest outputs are, from 0 to 1: the highest score of its steps
             and their child runs. None without a verdict.
         finding: The verifiers' reasons for not passing those outputs, or None.
+        model: The `StepRun.model` of the steps and child runs that produced `output`, joined by
+            "; ", or None.
+        probability: Their lowest `StepRun.probability`, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
         answer: The row's value in `answer_column`, or None if it has no known answer.
     """
@@ -87,6 +90,8 @@ class BatchRow:
     code_digest: str | None = None
     score: float | None = None
     finding: str | None = None
+    model: str | None = None
+    probability: float | None = None
     inputs: Any = field(default=None, repr=False)
     answer: Any = field(default=None, repr=False)
 
@@ -117,6 +122,7 @@ class BatchStatus:
             continue until an error, such as an invalid API key, is fixed.
         reason: Why the batch is paused, interrupted or waiting for a node, or "".
         redacted_reason: The reason without the last failure, which may quote a row.
+        warnings: Findings that do not stop the batch, such as the drift of a first stage.
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.
@@ -161,6 +167,7 @@ class BatchStatus:
     pause_kind: PauseKind | None
     reason: str
     redacted_reason: str = ""
+    warnings: tuple[str, ...] = ()
     total: int | None
     done: int
     pending: int
@@ -203,6 +210,7 @@ class BatchStatus:
                 ("batch", self.name),
                 ("state", self.state),
                 ("reason", self.reason),
+                *(("warning", warning) for warning in self.warnings),
                 ("rows ended", ended),
                 *counts,
                 ("cost", cost_text(self.cost)),

@@ -147,7 +147,7 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
         return entry
     if request is None and entry.has_missed_move:
         request = Redo(origin="move")
-    is_current = entry.status == "succeeded" and entry.version == version
+    is_current = entry.status == "succeeded" and not entry.is_stale(version)
     is_needed = request is not None and (request.step or request.has_undone or not is_current)
     if entry.correction is None and not is_needed:
         return entry

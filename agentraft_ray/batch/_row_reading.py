@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import Answers, TaskRecord
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._included import tasks_of_rows
 from agentraft_ray.batch._outcomes import read_output
@@ -45,6 +45,7 @@ def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None
     """Return the public form of an entry, with its decoded output and the task of its run."""
     run_id = table.run_id(entry) if entry.has_run else None
     result = entry.result
+    answers = (result and result.answers) or Answers()
     return BatchRow(
         id=entry.id,
         position=entry.position,
@@ -64,6 +65,8 @@ def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None
         code_digest=entry.code or None,
         score=entry.score,
         finding=entry.finding or None,
+        model="; ".join(answers.models) or None,
+        probability=answers.probability,
         inputs=None if task is None else decode_output(task.inputs),
         answer=None if entry.answer is None else decode_output(entry.answer),
     )

@@ -72,6 +72,8 @@ _BOOKKEEPING = {
     "pipeline_version": "text",
     "score": "float",
     "finding": "text",
+    "model": "text",
+    "probability": "float",
 }
 _OUTDATED = "The output is outdated, because the row has a new input, or was run or checked again."
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
@@ -367,6 +369,8 @@ def _bookkeeping(row: BatchRow) -> Record:
         "outdated": row.outdated,
         "score": row.score,
         "finding": row.finding,
+        "model": row.model,
+        "probability": row.probability,
         "accepted": row.accepted,
         "edited_by": row.edited_by,
         "pipeline_version": row.pipeline_version,

@@ -43,7 +43,8 @@ class Spool:
         self._cipher = logs.cipher
         self._db = sqlite3.connect("")
         self._db.executescript(
-            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, data BLOB, arrival BLOB);"
+            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, unstarted_key TEXT, "
+            "data BLOB, arrival BLOB);"
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
             "CREATE TABLE missing (position INTEGER, content BLOB);"
             "CREATE TABLE renames (data BLOB);"
@@ -53,9 +54,8 @@ class Spool:
     def add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
         """Append a row. A row without a position is new."""
         arrival = row.content if row.is_document and position is None else None
-        self._db.execute(
-            "INSERT INTO input VALUES (?, ?, ?, ?)", (position, starts, self._sealed(row), arrival)
-        )
+        values = position, starts, row.key if starts else None, self._sealed(row), arrival
+        self._db.execute("INSERT INTO input VALUES (?, ?, ?, ?, ?)", values)
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
@@ -112,9 +112,26 @@ class Spool:
         found = self._db.execute("SELECT data FROM input WHERE position = ?", (position,))
         return next(self._rows(found), None)
 
-    def start(self, position: int) -> None:
-        """Add a row of the batch to the `starting` rows."""
-        self._db.execute("UPDATE input SET starts = 1 WHERE position = ?", (position,))
+    def start(self, position: int, unstarted_key: str | None) -> None:
+        """Add a row of the batch to the `starting` rows. With its key, a sample may omit it."""
+        self._db.execute(
+            "UPDATE input SET starts = 1, unstarted_key = ? WHERE position = ?",
+            (unstarted_key, position),
+        )
+
+    def unstarted_key(self, count: int) -> str:
+        """Return the highest of the `count` lowest keys of the rows that have not run, or ""."""
+        found = self._db.execute(
+            "SELECT max(unstarted_key) FROM (SELECT unstarted_key FROM input "
+            "WHERE starts AND unstarted_key IS NOT NULL ORDER BY 1 LIMIT ?)",
+            (count,),
+        )
+        return found.fetchone()[0] or ""
+
+    def omit_after(self, key: str) -> int:
+        """Keep the unstarted rows with higher keys from starting, and return their number."""
+        update = "UPDATE input SET starts = 0 WHERE starts AND unstarted_key > ?"
+        return self._db.execute(update, (key,)).rowcount
 
     def starting(self) -> Iterator[list[InputRow]]:
         """Yield the rows that may need a first run, in chunks and in the order of the input."""

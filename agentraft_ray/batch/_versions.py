@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from msgspec import msgpack
 
 from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
+from agentraft_ray._util.version_ids import covers
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 
@@ -72,7 +73,12 @@ class PipelineVersion:
         fields = [f"v{part}" for part in ids.split("+") if part != self.id]
         found = (await table.read(fields))[1] if fields else {}
         others = [msgpack.decode(found[field]) if field in found else {} for field in fields]
-        return {name for steps in others for name, _ in self.steps.items() - steps.items()}
+        return {
+            name
+            for steps in others
+            for name, own in self.steps.items()
+            if not covers(own, steps.get(name, ""))
+        }
 
     async def changed_work(self, table: BatchTable, ids: str) -> set[str]:
         """Return the steps that differ in more than the verifiers of their declared children."""
@@ -82,13 +88,14 @@ class PipelineVersion:
             found = (await table.read([f"w{part}", f"v{part}"]))[1] if names else {}
             stored = found.get(f"w{part}") or found.get(f"v{part}")
             work = msgpack.decode(stored) if stored else {}
-            changed |= {name for name in names if work.get(name) != self.work[name]}
+            changed |= {name for name in names if not covers(self.work[name], work.get(name, ""))}
         return changed
 
 
 def has_same_work(ids: str, version: str) -> bool:
     """Return True if a row's version differs from `version` in nothing but its checks."""
-    return {part.partition(".")[0] for part in ids.split("+")} == {version.partition(".")[0]}
+    work = version.partition(".")[0]
+    return all(covers(work, part.partition(".")[0]) for part in ids.split("+"))
 
 
 def mixed_rows(head: Head, version: str) -> int:

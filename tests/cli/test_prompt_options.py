@@ -20,6 +20,7 @@ from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.cli.conftest import CommandResult
 from tests.documents import form
 from tests.fake_vllm import COMMAND
+from tests.prompts import teams
 from tests.prompts.test_self_hosted import instruct, prompts
 
 pytestmark = pytest.mark.server
@@ -202,3 +203,23 @@ def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: M
     agentraft("batch", "export", "due", "out.parquet", "--overwrite")
     assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12]
     assert len(model.requests) == 2
+
+
+def test_pilot_and_first_stage(
+    agentraft: Agentraft, project: Path, model: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model.script = teams.answer
+    monkeypatch.setenv("TYPESAFE_BASE_URL", model.address)
+    monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0)
+    texts = [row["text"] for row in teams.rows((6, "billing 0.9 login"))]
+    (project / "in.csv").write_text("\n".join(["text", *texts]))
+    (project / "schema.json").write_text(json.dumps({"enum": ["billing", "login"]}))
+    (project / "prompt.txt").write_text("Choose the team: {text}")
+    run = ("batch", "run", *PROMPT, "in.csv", "--name", "june", "-o", "teams.csv")
+    assert agentraft(*run, "--sample", "2").code == 0
+    staged = agentraft(*run, "--model", teams.SMALL, "--min-probability", "0.8")
+    assert staged.code == 0, staged.err
+    assert "answered 4 of 4 rows" in staged.out
+    assert (project / "teams.csv").read_text().count(",login") == 2
+    assert agentraft("batch", "run", "--name", "june").code == 0
+    assert len(model.requests) == 6

@@ -20,7 +20,7 @@ from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
-from agentraft_ray.checkpoint._batches.table import BatchTable, batch_names
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head, batch_names
 from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
 from agentraft_ray.client import Client
 from agentraft_ray.client._summaries import live_metas
@@ -60,7 +60,7 @@ class SeenRun(NamedTuple):
 
 
 class SeenBatch(NamedTuple):
-    """A batch that has stopped. `stop` changes when it stops again."""
+    """A batch that has stopped, or its warning. `stop` changes when it stops again."""
 
     stop: bytes
     text: str
@@ -68,7 +68,10 @@ class SeenBatch(NamedTuple):
 
 
 class Snapshot(msgspec.Struct):
-    """The waiting runs by a digest of their id, and the stopped batches by name."""
+    """The waiting runs by a digest of their id, and the stopped batches by name.
+
+    `batches` also has the warnings of all batches, whose keys are no valid names.
+    """
 
     runs: dict[bytes, SeenRun] = {}
     batches: dict[str, SeenBatch] = {}
@@ -141,7 +144,12 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
         await asyncio.sleep(0)
     for name in reversed(await batch_names(client.logs)):
         with suppress(BatchNotFound, LogCorrupted):
-            if batch := await _seen_batch(client, name, has_runs=name in active):
+            head = await BatchTable(client.logs, name).head()
+            for warning in head.warnings:
+                mark = _mark(head.uid, warning)
+                text = f"Batch {name}: {warning}"
+                found.batches[f"{name} {mark.hex()}"] = SeenBatch(mark, text, head.updated_at)
+            if batch := await _seen_batch(client, name, head, has_runs=name in active):
                 found.batches[name] = batch
     return found
 
@@ -191,9 +199,8 @@ async def _parked_run(client: Client, state: RunState) -> SeenRun:
     )
 
 
-async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
+async def _seen_batch(client: Client, name: str, head: Head, *, has_runs: bool) -> SeenBatch | None:
     batch = AsyncBatch(client, name)
-    head = await BatchTable(client.logs, name).head()
     if name.startswith("eval-") and head.pipeline.startswith(JOBS_PIPELINE):
         return None
     # The last rows may have been decided and finished without a driver.
