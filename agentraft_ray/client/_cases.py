@@ -63,7 +63,7 @@ def logged_request(
     return VerifyInput(
         Task(state.task.goal, decode_output(state.task.inputs), state.run_id),
         placeholder_step(
-            state.plan.name(step), *settings, [PromptText(*it) for it in spec.prompts]
+            state.plan.name(step), *settings, [PromptText(*it) for it in spec.prompts], spec.shape
         ),
         output,
         history,
@@ -121,6 +121,7 @@ class _Reader:
         # The candidates of each vote without a winner, with the outputs that agree with them.
         self._disputed: dict[int, dict[tuple[int, bytes], set[bytes]]] = {}
         self._denied_in_bulk: set[tuple[int, bytes]] = set()
+        self._stage_answers: set[tuple[int, bytes]] = set()  # Only a human may label them.
 
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
@@ -136,6 +137,11 @@ class _Reader:
             about = record if isinstance(record, OutputProposed) else record.certificate
             if isinstance(record, OutputProposed) or about.step not in state.proposed:
                 self._traces[about.step] = state.trace_of(about.step, about.sample)
+            if (verdict := record.certificate) is not None:
+                key = self._key(verdict.step, verdict.output)
+                self._stage_answers.discard(key)
+                if verdict.probability is not None:
+                    self._stage_answers.add(key)
 
     def _key(self, step: int, output: bytes) -> tuple[int, bytes]:
         """Return a case's key: the step, its output, and a digest of its non-model calls."""
@@ -294,8 +300,13 @@ class _Reader:
 
     def cases(self) -> dict[tuple[int, bytes], LabelledCase]:
         """Return the cases whose output and label are both known."""
-        return {
+        cases = {
             key: replace(self._candidates[key], expected=label, origin=origin)
             for key, (label, origin) in self._labels.items()
             if key in self._candidates
+        }
+        return {
+            key: case
+            for key, case in cases.items()
+            if case.is_reviewed or key not in self._stage_answers
         }

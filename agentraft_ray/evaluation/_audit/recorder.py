@@ -38,6 +38,7 @@ from agentraft_ray.evaluation._faults.sandbox import (
     check_placement,
 )
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
+from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, VerificationResult
 from agentraft_ray.verifier._base import Verifier, VerifyInput, nonblocking
 from agentraft_ray.verifier._fleet import uses_fleet
@@ -114,6 +115,11 @@ class VoteRecorder:
         self.step = pipeline.block[position]
         assert self.step.vote is not None
         self.vote = self.step.vote
+        if self.step.first_stages:
+            raise InvalidConfig(
+                f"A certified step must have no stage that may abstain, got "
+                f"{', '.join(self.step.first_stages)}. Audit the batch without --all-voters."
+            )
         if uses_fleet(compiled.verifier_of(position)):
             raise InvalidConfig(
                 "A certified vote must not use a FleetVerifier, because the audit verifies samples "
@@ -278,7 +284,10 @@ class VoteRecorder:
 
 def _single(vote: Vote | None) -> Vote | None:
     """Return a vote of one sample, because `llm` requires a voter if it has no model."""
-    return Vote(voters=[vote.voters[0][:1]]) if vote and vote.voters else None
+    if vote is None or not vote.voters:
+        return None
+    first = [stage for stage in vote.voters if may_abstain(stage[0])]
+    return Vote(voters=first or [vote.voters[0][:1]])
 
 
 def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:

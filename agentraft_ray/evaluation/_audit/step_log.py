@@ -30,6 +30,7 @@ from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.client._cases import logged_request
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunNotFound
+from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
@@ -49,6 +50,7 @@ class StoredReply(NamedTuple):
         key: For a usable sample, the digest of its key.
         verdict: The verdict, if it ended the step's automatic attempts.
         is_replaced: Whether an earlier decision has replaced the output before it was verified.
+        is_from_stage: Whether the output is from a model that may abstain.
     """
 
     data: bytes | None
@@ -62,6 +64,7 @@ class StoredReply(NamedTuple):
     cost: Cost = FREE
     calls: tuple[TracedCall, ...] = ()
     is_replaced: bool = False
+    is_from_stage: bool = False
 
     @property
     def has_effects(self) -> bool:
@@ -231,9 +234,10 @@ class _Reader:
     def _reply(
         self, state: RunState, source: Certificate | SampleRecorded | OutputProposed
     ) -> StoredReply:
-        return StoredReply(
-            None, source.attempt, self.version, state.trace_of(self._step, source.sample)
-        )
+        trace = state.trace_of(self._step, source.sample)
+        voters = state.stage(self._step).voters
+        is_from_stage = any(map(may_abstain, voters))
+        return StoredReply(None, source.attempt, self.version, trace, is_from_stage=is_from_stage)
 
     def _sample(self, state: RunState, record: SampleRecorded) -> None:
         reply = self._reply(state, record)._replace(

@@ -49,6 +49,7 @@ from agentraft_ray.evaluation._faults.simulation import SimulatedCall
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.guard._tools import snapshot
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
+from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
@@ -636,11 +637,13 @@ def without_verifiers(pipeline: Pipeline) -> Pipeline:
 
 
 def _alone(vote: Vote) -> Vote:
-    """Return a vote that the first voter's first usable sample wins.
+    """Return a vote that the first voter's first usable sample wins, unless it may abstain.
 
     The stages keep their sizes, on which the identities of recorded calls depend.
     """
-    voters = [[vote.stages[0][0]] * len(stage) for stage in vote.stages]
+    first = [stage for stage in vote.stages if may_abstain(stage[0])]
+    others = vote.stages[len(first) :]
+    voters = [*first, *([others[0][0]] * len(stage) for stage in others)]
     alone = Vote(voters, margin=None if voters else 1, max_samples=vote.max_samples)
     object.__setattr__(alone, "margin", 1)  # `Vote` rejects this, because it defeats the vote.
     return alone

@@ -164,6 +164,8 @@ def _examples(
             correct = output
         if correct is None and case.answer is not ...:
             unmatched.append(f"{case.answer!r:.80} ({source.place})")
+        if source.is_from_stage and not correct:
+            continue
         if correct:
             is_wrong = correct != output
         elif is_labelled:
@@ -183,11 +185,11 @@ def _examples(
                 output=output,
                 correct=correct,
                 is_wrong=is_wrong,
-                is_test=is_certain and case.is_representative,
+                is_test=is_certain and case.is_representative and not source.is_from_stage,
             )
         )
     if skipped := len(outputs) - len(examples):
-        print(f"Skipped {skipped:,} outputs that have no class, or lack an input.")
+        print(f"Skipped {skipped:,} outputs that lack a class or an input, or are from a stage.")
     if unmatched:
         place = f", alone or in the field {field!r} of a record" if field else ""
         print(

@@ -5,6 +5,9 @@ Each fold has a linear layer that was fitted without it, so no row is scored by 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+
 import numpy as np
 import transformers
 
@@ -24,6 +27,11 @@ from agentraft_ray.evaluation._training.encoders import fit_layer, mean_vectors,
 from agentraft_ray.evaluation._training.job import Stopwatch, Trained, TrainingJob
 
 _INVERSE_PENALTY = 0.002  # scikit-learn's C, for standardized vectors
+_MULTILINGUAL_MODEL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
+_MAX_TOKENS_PER_WORD = 1.7  # The default encoder needs up to 1.3 for English.
+_WORD = re.compile(r"[^\W\d_]+")
+_MAX_SCANNED_CHARS = 2_000
+_SAMPLED_WORDS = 20_000
 
 
 def train(job: TrainingJob, data: ClassData) -> Trained:
@@ -40,6 +48,7 @@ def train(job: TrainingJob, data: ClassData) -> Trained:
             f"Warning: {cut:,} of {len(examples):,} inputs are cut after {max_tokens} tokens. "
             "Choose shorter --inputs, or a --model with a longer context."
         )
+    _warn_about_language(job, tokenizer, [example.text for example in examples])
     vectors = mean_vectors(job, "embed", [tokens for tokens, _ in encoded])
     cost = stopwatch.per_verdict(len(examples))
 
@@ -75,4 +84,21 @@ def train(job: TrainingJob, data: ClassData) -> Trained:
         classifier.doubt(vector, example.key, example.output).score
         for example, vector in zip(examples, vectors, strict=True)
     ]
-    return Trained(scores, cost, INPUT_VERSION, max_tokens)
+    guesses = [
+        classifier.best(vector, example.key)
+        for example, vector in zip(examples, vectors, strict=True)
+    ]
+    return Trained(scores, cost, INPUT_VERSION, max_tokens, guesses)
+
+
+def _warn_about_language(job: TrainingJob, tokenizer: Tokenizer, texts: Sequence[str]) -> None:
+    """Warn if the encoder's vocabulary lacks the words of the inputs."""
+    words = [word for text in texts for word in _WORD.findall(text[:_MAX_SCANNED_CHARS])]
+    words = words[:: max(1, len(words) // _SAMPLED_WORDS)]
+    tokens = len(tokenizer.encode(" ".join(words))) - len(tokenizer.encode(""))
+    if tokens > _MAX_TOKENS_PER_WORD * len(words) and "multilingual" not in job.base.address:
+        print(
+            f"Warning: the encoder needs {tokens / len(words):.1f} tokens per word, so it may not "
+            "know the language of the inputs, and the classifier may be useless on new rows. "
+            f"Train with --model {_MULTILINGUAL_MODEL}."
+        )

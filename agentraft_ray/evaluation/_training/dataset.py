@@ -40,6 +40,10 @@ class LabelledOutput(NamedTuple):
         id_column: The input that identifies the row in its batch, if known.
         is_sampled: Whether the row belongs to the uniform sample of all rows.
         is_graded: False if only the case's `answer` can show whether its output is right.
+        is_random: Whether the row belongs to a uniform sample of its batch's whole input, and has
+            run without a first stage.
+        is_from_stage: Whether the output is from a model that may abstain. Only a human's answer
+            for such a row may train.
     """
 
     case: LabelledCase
@@ -48,6 +52,8 @@ class LabelledOutput(NamedTuple):
     id_column: str | None = None
     is_sampled: bool = True
     is_graded: bool = True
+    is_random: bool = False
+    is_from_stage: bool = False
 
     @property
     def label(self) -> str:

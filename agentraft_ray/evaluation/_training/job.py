@@ -67,12 +67,14 @@ class Trained(NamedTuple):
         cost: See `Stopwatch.per_verdict`.
         prompt: The version of the model's input texts.
         max_tokens: The limit on their length.
+        guesses: For a classifier, the result of `Classifier.best` for each example.
     """
 
     scores: list[float]
     cost: str
     prompt: str
     max_tokens: int
+    guesses: Sequence[tuple[str, float]] = ()
 
 
 class Stopwatch:

@@ -49,12 +49,14 @@ class TrainingSources:
     Attributes:
         class_fields: The declared classes of each field. See `Shape.class_fields`.
         placeholders: The names in the step's prompt template.
+        step: The step in the last batch, or None without batches.
     """
 
     method: Method
     outputs: list[LabelledOutput]
     class_fields: dict[str, list[Any]] = field(default_factory=dict)
     placeholders: Sequence[str] = ()
+    step: StepSpec | None = None
 
 
 async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSources:
@@ -88,7 +90,7 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
     if method == "head" and settings.method is None:
         _suggest_classifier(outputs, list(class_fields), plans[-1])
     placeholders = next((step.placeholders for step in reversed(steps) if step.placeholders), ())
-    return TrainingSources(method, outputs, class_fields, placeholders)
+    return TrainingSources(method, outputs, class_fields, placeholders, steps[-1])
 
 
 def _class_fields(steps: Sequence[StepSpec]) -> dict[str, list[Any]]:

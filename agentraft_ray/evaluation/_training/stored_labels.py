@@ -14,7 +14,7 @@ from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._client import Client
@@ -34,6 +34,7 @@ from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, UNLABELLED, LabelledCase
 
 _DENIED = "log:denied"
+_AFTER_ALL_KEYS = "g"  # Keys are hexadecimal.
 _WRONG = ErrorType.GOAL_DRIFT  # A human names no type of error.
 
 
@@ -57,12 +58,17 @@ class _Row:
 
 @dataclass(frozen=True)
 class BatchSample:
-    """The rows of one batch that training reads. Create it with `draw`."""
+    """The rows of one batch that training reads. Create it with `draw`.
+
+    The rows with keys below `random_end` are a uniform sample of the whole input, and have run
+    without a first stage.
+    """
 
     client: Client
     table: BatchTable
     rows: list[tuple[_Row, bool]]
     id_column: str | None
+    random_end: str
 
     @classmethod
     async def draw(cls, client: Client, name: str, max_rows: int = MAX_ROWS) -> BatchSample:
@@ -70,11 +76,14 @@ class BatchSample:
         table = BatchTable(client.logs, name)
         sampler = RowSampler[_Row](max_rows)
         head = await table.head()
+        random_end = _end_of_read_keys(head)
         bar = ProgressLine()
         try:
             async for entries in table.scan():
                 audited = await SampleStore(table).rows([entry.position for entry in entries])
                 for entry in entries:
+                    if not entry.is_gone and not _is_of_pilot(entry):
+                        random_end = min(random_end, entry.key)
                     row = _Row(entry, audited.get(entry.position))
                     # A label still holds after its row has left the input.
                     has_label = entry.has_run and (row.is_labelled or row.is_reviewed)
@@ -83,7 +92,8 @@ class BatchSample:
                 bar.update(f"Sampling {name}: {sampler.count:,} rows", sampler.count, head.size)
         finally:
             bar.erase()
-        return cls(client, table, sampler.rows(f"batch {name!r}"), head.settings.id_column)
+        rows = sampler.rows(f"batch {name!r}")
+        return cls(client, table, rows, head.settings.id_column, random_end)
 
     def seen_by_humans(self) -> BatchSample:
         """Return the sample without the unlabelled rows whose first output has simply passed."""
@@ -144,16 +154,23 @@ class BatchSample:
             with suppress(RunExpired, RunNotFound):
                 log = await read_step(self.client, self.table.run_id(row.entry), step)
                 if output := await self._class_output(row, log, step):
-                    outputs.append(output._replace(is_sampled=is_sampled))
+                    is_random = is_sampled and has_outcome(row.entry)
+                    is_random = is_random and row.entry.key < self.random_end
+                    outputs.append(output._replace(is_sampled=is_sampled, is_random=is_random))
         if skipped := len(self.rows) - len(outputs):
             print(f"Skipped {skipped:,} rows without a stored output of the step {step!r}.")
         return outputs
 
     async def _class_output(self, row: _Row, log: StepLog, step: str) -> LabelledOutput | None:
-        own = next((reply.data for reply in reversed(log.replies) if reply.data), None)
+        replies = [reply for reply in log.replies if reply.data]
+        own = replies[-1].data if replies else None
         data = (own or log.committed) if row.is_reviewed else (log.committed or own)
         if data is None:
             return None
+        _, probability = log.state.answers.commits.get(log.index or 0, ("", None))
+        is_from_stage = probability is not None and data == log.committed
+        if authors := [reply for reply in replies if reply.data == data]:
+            is_from_stage = is_from_stage or all(reply.is_from_stage for reply in authors)
         request = replace(log.request(data), calls=())
         case = LabelledCase(request, pipeline=log.state.plan.spec.name, origin=UNLABELLED)
         reviews = [
@@ -180,7 +197,9 @@ class BatchSample:
             case = replace(case, origin=_DENIED)
             is_right = False
         case = replace(case, expected=_WRONG if is_right is False else ErrorType.NONE)
-        return self._output(case)._replace(is_graded=is_right is not None)
+        return self._output(case)._replace(
+            is_graded=is_right is not None, is_from_stage=is_from_stage
+        )
 
     async def _logged_cases(self, entry: Entry) -> list[LabelledCase]:
         run_ids = [self.table.run_id(entry, number) for number in range(entry.generation + 1)]
@@ -190,6 +209,21 @@ class BatchSample:
 
     def _output(self, case: LabelledCase) -> LabelledOutput:
         return LabelledOutput(case, place=f"run {case.request.task.id}", id_column=self.id_column)
+
+
+def _end_of_read_keys(head: Head) -> str:
+    """Return a key below which the batch has every row of its input."""
+    if head.is_read and not (head.sample_size or head.is_source_partial):
+        return _AFTER_ALL_KEYS
+    is_interrupted = head.sample_size and not head.is_read
+    return "" if is_interrupted or not head.sample_end else f"{head.sample_end}{_AFTER_ALL_KEYS}"
+
+
+def _is_of_pilot(entry: Entry) -> bool:
+    """Return False if a row has not ended, or has reached a stage that may abstain."""
+    stages = entry.answers.stages.values() if entry.answers else ()
+    has_ended = entry.status not in ("pending", "running", "cancelled") or entry.is_erased
+    return has_ended and not any(use.watch for use in stages)
 
 
 def _without_overruled(cases: Sequence[LabelledCase]) -> list[LabelledCase]:

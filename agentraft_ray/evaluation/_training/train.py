@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from agentraft_ray._serving.addresses import folder_address, resolve
 from agentraft_ray._serving.model_files import TRAINING_RECORD
 from agentraft_ray._util.blocking import in_thread
@@ -33,6 +35,7 @@ from agentraft_ray.evaluation._training.dataset import (
     row_keys,
 )
 from agentraft_ray.evaluation._training.destination import ModelDestination
+from agentraft_ray.evaluation._training.first_stage import StageResult, choose_stage
 from agentraft_ray.evaluation._training.job import Trained, TrainingJob, loading
 from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Method, Settings
 from agentraft_ray.evaluation._training.sources import (
@@ -82,6 +85,17 @@ class TrainingResult:
     stopped_share: float
     cost: str
     scores: tuple[float, ...] = dataclasses.field(repr=False)
+    _stage: StageResult | None = dataclasses.field(repr=False)
+
+    @property
+    def min_probability(self) -> float | None:
+        """The default threshold of a classifier as a first stage, or None if it may only verify."""
+        return self._stage.record.min_probability if self._stage else None
+
+    @property
+    def answered_share(self) -> float:
+        """The share of the pilot's rows that this stage would answer, from 0 to 1."""
+        return self._stage.answered_share if self._stage else 0.0
 
     def __str__(self) -> str:
         accuracy = f"Results on rows that the scoring weights have not seen:\n{self.report}"
@@ -100,6 +114,7 @@ class TrainingResult:
             saved = f"Saved by force, although {self.objection}" if self.objection else "Saved"
             verifier = "VLLMVerifier" if self.method == "lora" else "TrainedVerifier"
             lines.append(f"{saved}. Use it with {verifier}({self.address!r}).")
+            lines += self._stage.lines(self.address) if self._stage else ()
         return "\n".join(lines)
 
 
@@ -310,6 +325,9 @@ async def _measured(
             [is_stopped(score) for _, score in tested],
             [data.field] if isinstance(data, ClassData) else sources.class_fields,
         )
+    stage = None
+    if isinstance(data, ClassData):
+        stage = choose_stage(data, trained.guesses, sources.step)
     return TrainingResult(
         address=None,
         method=sources.method,
@@ -320,6 +338,7 @@ async def _measured(
         stopped_share=sum(map(is_stopped, threshold_scores)) / len(threshold_scores),
         cost=trained.cost,
         scores=tuple(score for _, score in tested),
+        _stage=stage,
     )
 
 
@@ -337,4 +356,6 @@ def _write_record(
         "max_prompt_tokens": trained.max_tokens,
         "rows": sorted({*row_keys(outputs)}),
     }
+    if result._stage is not None:
+        record["stage"] = msgspec.to_builtins(result._stage.record)
     (job.folder / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import re
 import shutil
@@ -222,7 +223,11 @@ def test_benchmark_counts_wrong_results_and_calls(tmp_path: Path) -> None:
     write_lines(tmp_path / "tickets.jsonl", lines)
     file = tmp_path / "results.json"
     assert benchmarks(["verifiers", "classes", f"--data={tmp_path}", f"--json={file}"]) == 0
-    _, cheap, voters, guarded, *_ = json.loads(file.read_text())["sets"]["tickets"]["policies"]
+    policies = json.loads(file.read_text())["sets"]["tickets"]["policies"]
+    _, cheap, voters, guarded, _, first, *_ = policies
     assert [one["wrong"]["count"] for one in (cheap, voters, guarded)] == [12, 0, 0]
     assert (voters["review"]["count"], voters["cost"]) == (12, pytest.approx(1.1))
     assert (guarded["cost"], guarded["cost_with_training"]) == pytest.approx((0.1, 1.1))
+    assert (first["policy"], first["wrong"]["count"]) == ("classifier first", 0)
+    assert first["cost"] < 0.5
+    assert first["break_even_rows"] == math.ceil(60 / (1 - first["cost"]))
