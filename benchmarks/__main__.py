@@ -65,7 +65,12 @@ _VERIFIERS = Suite(
         ),
         "classes": Entry(
             "verifiers.classes:main",
-            "Does a classifier that learns from a batch guard a large model?",
+            "Can a classifier that learns from a batch guard or replace a large model?",
+            ("openai",),
+        ),
+        "drift": Entry(
+            "verifiers.drift:main",
+            "Does a batch with a trained first stage notice new classes?",
             ("openai",),
         ),
         "validity": Entry(
