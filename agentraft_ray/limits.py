@@ -33,7 +33,7 @@ class RetryPolicy:
     """The number of retries for a step, and the exponential backoff between them.
 
     More than 3 retries are not recommended, because retries never lower the share of wrong outputs
-    among the committed ones.
+    among the committed ones. `BatchReport.retried` measures that share.
 
     Attributes:
         max_retries: The number of retries after the first attempt.
@@ -279,7 +279,7 @@ class ProviderLimits:
         call_timeout_s: The time limit for one request, in seconds.
         connect_timeout_s: The time limit for opening a connection, in seconds.
         thinking_tokens: Output tokens added to `max_tokens` for a model whose reasoning cannot be
-            disabled.
+            disabled, and for a judge whose recent replies have needed them.
         failure_threshold: The number of consecutive failed requests that opens the model's breaker.
             A cluster shares this breaker.
         cooldown_s: How long the breaker stays open, in seconds.

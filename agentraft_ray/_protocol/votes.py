@@ -146,6 +146,15 @@ class Poll:
         """Whether there are samples, and every voter has abstained."""
         return bool(self.samples) and all(record.has_abstained for record in self.samples)
 
+    def calls_of_unusable(self, attempt: int) -> tuple[int, ...]:
+        """Return the log positions of the calls of an attempt's samples that have cast no vote."""
+        return tuple(
+            call.position
+            for record, (_, calls) in zip(self.samples, self.origins, strict=True)
+            if record.attempt == attempt and record.key is None
+            for call in calls
+        )
+
     @property
     def last_count(self) -> FieldsCounted | None:
         """Return the latest count by field, or None if there is none."""

@@ -98,6 +98,13 @@ async def test_unusable_reply_is_not_requested_twice(server: ModelServer, reply:
     assert [request.body["temperature"] for request in server.requests] == [0, 0, 1]
 
 
+async def test_voters_with_unusable_replies_sample_in_the_next_stage(server: ModelServer) -> None:
+    server.script = lambda it: right_if_sampled(it) if it.body["temperature"] else Reply(text="no")
+    vote = Vote([["openai:a", "openai:b"]] * 3)  # The first failure of a stage cancels the other.
+    result = await run(Step("read", prompt_for(server, temperature=0), vote=vote))
+    assert result.output == Amount(-370)
+
+
 async def test_retry_after_an_error_stays_at_temperature_zero(server: ModelServer) -> None:
     server.script = right_if_sampled
     read = prompt_for(server, temperature=0)

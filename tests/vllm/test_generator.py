@@ -39,3 +39,26 @@ async def test_typed_generator_shares_its_server_with_a_judge() -> None:
         assert (await judge.verify(request(deadline_s=600))).failure is None
     finally:
         judge.close()
+
+
+async def test_each_retry_finds_a_new_candidate() -> None:
+    prompt = llm(
+        "Name one city in {country}. Reply with only its name.",
+        model=f"vllm:{GRANITE}",
+        max_tokens=12,
+        temperature=0,
+        candidates=8,
+    )
+    cities: list[str] = []
+
+    def is_third(output: str) -> bool:
+        cities.append(output)
+        return len(cities) == 3
+
+    try:
+        async with wrap(Step("name", prompt, verifier=is_third), store="memory") as coordinator:
+            result = await coordinator.run(Task("", {"country": "the United States"}))
+    finally:
+        VLLMVerifier(GRANITE).close()
+    assert result.success, result.error or result.waiting_for
+    assert len(set(cities)) == 3

@@ -64,3 +64,26 @@ async def test_invented_address_ships_only_without_checks(tmp_path: Path) -> Non
         model = f"--model=openai:a@{server.base_url('openai')}"
         code, results = await measure(tmp_path, "addresses", "--start=0", "--rows=1", model)
     assert (code, [row["wrong"] for row in results["rows"].values()]) == (1, [1, 1, 0, 0])
+
+
+async def test_each_retry_draws_new_candidates(tmp_path: Path) -> None:
+    statement = {"lines": ["Hard (5) 7"] * 4, "answer": [-5] * 4, "total": -20}
+    (tmp_path / "statements.jsonl").write_text(json.dumps(statement))
+    figures = iter(["50", *["(5)"] * 4])
+
+    def sample(request: ProviderRequest) -> Reply:
+        if "n" not in request.body:
+            return read_line(request)
+        choice = {
+            "message": {"content": json.dumps({"first_number": next(figures)})},
+            "finish_reason": "stop",
+            "logprobs": {"content": [{"logprob": -1}]},
+        }
+        return Reply(fields={"choices": [choice] * request.body["n"]})
+
+    async with ModelServer(sample) as server:
+        model = f"--model=openai:a@{server.base_url('openai')}"
+        options = f"--data={tmp_path}", model, "--policy=candidates", "--lines=4 to 5"
+        _, results = await measure(tmp_path, *options)
+    assert results["runs"] == {"candidates": {"4 to 5": {"right": 1, "wrong": 0, "stopped": 0}}}
+    assert await measure(tmp_path, *options) == (0, results)
