@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, llm, wrap
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import train_verifier
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -34,7 +35,7 @@ def sort(server: ModelServer, model: Any) -> Step:
 async def test_printed_line_adds_a_stage_that_never_trains_on_itself(
     server: ModelServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    store = str(tmp_path / "store")
+    store = InMemoryCheckpointStore()
     async with wrap(sort(server, "openai:large"), store=store) as shop:
         await shop.batch(ROWS, name="june", id_column="id").aio.run(sample=100)
         trained = await train_verifier(tmp_path / "first", batch="june", client=shop)
