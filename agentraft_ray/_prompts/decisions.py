@@ -12,9 +12,9 @@ from agentraft_ray._prompts.servers import require_provider
 from agentraft_ray._providers import ProviderConfig, base_url_in, use_client
 from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.decisions import (
-    Decision,
     DecisionClient,
     DecisionQuestion,
+    ModelDecision,
     class_question,
     explained,
     warn_about_alias,
@@ -104,7 +104,7 @@ class DecisionModel:
         )
         require_provider(config)
 
-        def send(client: DecisionClient) -> Awaitable[Decision | VerifierFault]:
+        def send(client: DecisionClient) -> Awaitable[ModelDecision | VerifierFault]:
             return client.decide(config, state, questions, config.limits.call_timeout_s)
 
         try:

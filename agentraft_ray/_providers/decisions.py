@@ -23,9 +23,9 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
-    "Decision",
     "DecisionClient",
     "DecisionQuestion",
+    "ModelDecision",
     "class_question",
     "explained",
     "open_client",
@@ -89,7 +89,7 @@ def class_question(field: str, values: Collection[Any], task: str) -> DecisionQu
     return DecisionQuestion("\n\n".join(filter(None, [task, question])), tuple(values))
 
 
-class Decision(NamedTuple):
+class ModelDecision(NamedTuple):
     """The response of a decision model.
 
     Attributes:
@@ -122,7 +122,7 @@ class DecisionClient(SdkClient):
         state: str,
         questions: Mapping[str, DecisionQuestion],
         timeout_s: float,
-    ) -> Decision | VerifierFault:
+    ) -> ModelDecision | VerifierFault:
         """Send one request with questions about the text `state`. The SDK's errors propagate."""
         # A model never sees a question's name, and servers restrict its characters.
         named = {f"q{number}": question for number, question in enumerate(questions.values())}
@@ -137,10 +137,10 @@ class DecisionClient(SdkClient):
         with allow_incomplete():
             content = await self._post_bytes(path, body, config, timeout_s)
 
-        def decision_in(content: bytes) -> Decision:
+        def decision_in(content: bytes) -> ModelDecision:
             response = json.loads(content)
             answers = dict(zip(questions, _answers(response, named), strict=True))
-            return Decision(answers, completion_of("decisions", response))
+            return ModelDecision(answers, completion_of("decisions", response))
 
         return read(decision_in, content, config.endpoint)
 

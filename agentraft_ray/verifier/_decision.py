@@ -19,9 +19,9 @@ from agentraft_ray._providers import (
 )
 from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.decisions import (
-    Decision,
     DecisionClient,
     DecisionQuestion,
+    ModelDecision,
     class_question,
     explained,
     warn_about_alias,
@@ -241,10 +241,12 @@ class DecisionVerifier(ThresholdVerifier):
 
     async def _decide(
         self, asked: _Request, left_s: float, spending: Spending
-    ) -> Decision | VerifierFault:
+    ) -> ModelDecision | VerifierFault:
         config = self._config
 
-        def send(client: DecisionClient, timeout_s: float) -> Awaitable[Decision | VerifierFault]:
+        def send(
+            client: DecisionClient, timeout_s: float
+        ) -> Awaitable[ModelDecision | VerifierFault]:
             return client.decide(config, asked.state, asked.questions, timeout_s)
 
         text = asked.state + "".join(map(repr, asked.questions.values()))
@@ -252,11 +254,13 @@ class DecisionVerifier(ThresholdVerifier):
         await spending.permit(max_cost)
         with spending.call(max_cost) as paid, unmetered():
             decision = await call(config, send, left_s, max_cost.tokens)
-            reply = decision.completion if isinstance(decision, Decision) else decision
+            reply = decision.completion if isinstance(decision, ModelDecision) else decision
             paid.cost = self._billing.cost(reply, text)
         return decision
 
-    def _verdict(self, asked: _Request, decision: Decision | VerifierFault) -> VerificationResult:
+    def _verdict(
+        self, asked: _Request, decision: ModelDecision | VerifierFault
+    ) -> VerificationResult:
         if isinstance(decision, VerifierFault):
             fault = explained(decision)
             message = without_secrets(fault.message, self._config)
