@@ -170,10 +170,15 @@ class TrainedModel:
 
 def counts_of(record: StageRecord, min_probability: float) -> StageCounts:
     """Return the counts of the training rows at a threshold, as if all were spot checks."""
-    differing = sum(probability >= min_probability for probability in record.differing)
-    sure = differing + sum(probability >= min_probability for probability in record.agreeing)
-    return StageCounts(
-        rows=record.rows, abstained=record.rows - sure, spot_checks=sure, differing=differing
+    predictions = (
+        StageCounts.of_prediction(probability, has_abstained=probability < min_probability)
+        for probability in (*record.agreeing, *record.differing)
+    )
+    counts = sum(predictions, StageCounts())
+    return counts + StageCounts(
+        rows=record.rows,
+        spot_checks=record.rows - counts.abstained,
+        differing=sum(probability >= min_probability for probability in record.differing),
     )
 
 

@@ -64,7 +64,8 @@ class AnswerLedger(msgspec.Struct, gc=False):
     def _add_prediction(self, record: SampleRecorded, name: str) -> None:
         if (prediction := record.prediction) is None:
             return
-        counts = StageCounts(abstained=int(prediction.action == "abstain"))
+        has_abstained = prediction.action == "abstain"
+        counts = StageCounts.of_prediction(prediction.probability, has_abstained=has_abstained)
         self._add(name, StageUse(counts, watch=prediction.watch))
         if prediction.action == "spot_check" and record.output is not None:
             self.spot_checks[record.step] = name, record.output.digest

@@ -246,6 +246,23 @@ def excess_p_value(sample: tuple[int, int], baseline: tuple[int, int]) -> float:
     return min(1.0, sum(map(math.exp, terms)))
 
 
+def mean_excess_p_value(sample: tuple[int, int, int], baseline: tuple[int, int, int]) -> float:
+    """Return the p-value of a pooled z-test that a sample has a higher mean than a baseline.
+
+    Each argument is the number of values, their sum, and the sum of their squares.
+
+    >>> round(mean_excess_p_value((100, 60, 60), (100, 50, 50)), 3)
+    0.078
+    """
+    size, total, squares = map(int.__add__, sample, baseline)
+    variance = (size * squares - total**2) / size**2
+    if variance <= 0:
+        return 1.0
+    excess = sample[1] / sample[0] - baseline[1] / baseline[0]
+    error = math.sqrt(variance * (1 / sample[0] + 1 / baseline[0]))
+    return math.erfc(excess / error / math.sqrt(2)) / 2
+
+
 def _log_binomial(total: int, count: int) -> float:
     return math.lgamma(total + 1) - math.lgamma(count + 1) - math.lgamma(total - count + 1)
 

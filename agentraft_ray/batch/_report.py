@@ -7,8 +7,6 @@ from collections.abc import AsyncIterable, Iterator, Mapping
 from dataclasses import asdict, astuple, dataclass
 from typing import Any
 
-from msgspec import structs
-
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN, REDRAWN, ROLLBACK, STOPPED
 from agentraft_ray._protocol.records import Answers, StageUse
 from agentraft_ray._util.display import cost_text
@@ -174,6 +172,17 @@ class BatchReport:
                 yield f"    {_stage_text(stage)}"
 
 
+def _stage_report(use: StageUse) -> StageReport:
+    return StageReport(
+        rows=use.counts.rows,
+        answered=use.counts.answered,
+        abstained=use.counts.abstained,
+        spot_checks=use.counts.spot_checks,
+        differing=use.counts.differing,
+        cost=use.cost.view(),
+    )
+
+
 def _stage_text(stage: StageReport) -> str:
     parts = [f"answered {stage.answered:,} of {stage.rows:,} rows"]
     if stage.abstained:
@@ -230,10 +239,7 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         outcomes=outcomes,
         repaired=dict(sorted(repaired.items())),
         steps={name: StepCounts(**counts) for name, counts in steps.items()},
-        stages={
-            name: StageReport(**structs.asdict(use.counts), cost=use.cost.view())
-            for name, use in stages.items()
-        },
+        stages={name: _stage_report(use) for name, use in stages.items()},
         redrawn=redrawn,
         blocked_actions=blocked,
         cost=cost.cost().view(),

@@ -1,24 +1,23 @@
-"""The watch for drift: a stage that abstains or differs more often than at its baseline.
+"""The watch for drift: a stage that is less sure, or differs more often, than at its baseline.
 
-The counts are compared whenever the rows double. Test k has the risk 0.05 / (k (k + 1)), so that
-all tests of a stage together raise a false alarm in at most 5 % of batches.
+Both are tested whenever the rows double. All tests of a stage share a risk of 5 % of a false alarm.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.records import StageCounts, StageUse
-from agentraft_ray._util.intervals import excess_p_value, percent
+from agentraft_ray._protocol.records import DOUBT_SCALE, StageCounts, StageUse
+from agentraft_ray._util.intervals import excess_p_value, mean_excess_p_value, percent
 from agentraft_ray.checkpoint._batches.counters import watch_key
 from agentraft_ray.checkpoint._batches.table import Head, StageWatch
 
 __all__ = ["watch_stages"]
 
 _FIRST_ROWS = 400
-_RISK = 0.05
+_RISK_OF_TEST = 0.05 / 2 / 20  # Two tests at each of twenty sizes reach 200 million rows.
 
 
 def watch_stages(head: Head, stages: Mapping[str, StageUse]) -> None:
@@ -33,42 +32,46 @@ def watch_stages(head: Head, stages: Mapping[str, StageUse]) -> None:
             continue
         watch = replace(watch, tested_rows=counts.rows)
         if use.watch.training is not None:
-            watch = _tested(watch, name, counts, use.watch.training, "in training")
+            warning = _warning(name, counts, use.watch.training, "in training")
+            watch = replace(watch, warning=warning)
         elif watch.first is None:
             watch = replace(watch, first=counts)
         else:
             origin = f"in the first {watch.first.rows:,} rows"
-            watch = _tested(watch, name, counts - watch.first, watch.first, origin)
+            warning = _warning(name, counts - watch.first, watch.first, origin)
+            watch = replace(watch, warning=warning)
         head.watches = head.watches | {key: watch}
 
 
-def _tested(
-    watch: StageWatch, name: str, counts: StageCounts, baseline: StageCounts, origin: str
-) -> StageWatch:
-    tests = watch.tests + 1
-    risk = _RISK / (tests * (tests + 1)) / 2  # Each test compares two shares.
-    findings = [
-        f"{subject} {percent(now[0] / now[1])} % of {now[1]:,} {unit}, against "
-        f"{percent(before[0] / before[1])} % {origin}"
-        for subject, unit, now, before in _shares(counts, baseline)
-        # A retry replaces a row's counts, so a difference may be inconsistent.
-        if 0 < now[0] <= now[1] and before[1] and excess_p_value(now, before) < risk
-    ]
-    warning = (
-        f"The input of the stage {name!r} may have drifted: it {' and '.join(findings)}. It may "
-        "now answer wrongly with confidence. Audit the batch, and train on a new sample."
+def _warning(name: str, now: StageCounts, before: StageCounts, origin: str) -> str:
+    """Return the description of a drift, or ""."""
+    findings = []
+    # A retry replaces a row's counts, so a difference of counts may be inconsistent.
+    if now.rows > 0 and mean_excess_p_value(_doubts(now), _doubts(before)) < _RISK_OF_TEST:
+        findings.append(
+            f"Its mean probability is {_mean_probability(now):.3f} on {now.rows:,} rows, against "
+            f"{_mean_probability(before):.3f} {origin}, and it abstains on "
+            f"{percent(now.abstained / now.rows)} %, against "
+            f"{percent(before.abstained / before.rows)} %."
+        )
+    if 0 < now.differing <= now.spot_checks and before.spot_checks:
+        sample = (now.differing, now.spot_checks)
+        if excess_p_value(sample, (before.differing, before.spot_checks)) < _RISK_OF_TEST:
+            findings.append(
+                f"It differs from the next stage in {now.differing:,} of {now.spot_checks:,} spot "
+                f"checks, against {percent(before.differing / before.spot_checks)} % {origin}."
+            )
+    if not findings:
+        return ""
+    return (
+        f"The input of the stage {name!r} may have drifted. {' '.join(findings)} It may now answer "
+        "wrongly with confidence. Audit the batch, and train on a new sample."
     )
-    return replace(watch, tests=tests, warning=warning if findings else "")
 
 
-_Share = tuple[int, int]
+def _doubts(counts: StageCounts) -> tuple[int, int, int]:
+    return counts.rows, counts.doubt, counts.squared_doubt
 
 
-def _shares(now: StageCounts, before: StageCounts) -> Iterator[tuple[str, str, _Share, _Share]]:
-    yield "abstains on", "rows", (now.abstained, now.rows), (before.abstained, before.rows)
-    yield (
-        "differs from the next stage in",
-        "spot checks",
-        (now.differing, now.spot_checks),
-        (before.differing, before.spot_checks),
-    )
+def _mean_probability(counts: StageCounts) -> float:
+    return 1 - counts.doubt / DOUBT_SCALE / counts.rows

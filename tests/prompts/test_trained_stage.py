@@ -104,13 +104,14 @@ async def test_drift_is_measured_against_the_training_rows(
     server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 20)
-    name = first_stage(tmp_path, agreeing=[0.99] * 90 + [0.6] * 10)
-    rows = [{"text": f"nothing {number}"} for number in range(30)]
-    for threshold, is_drift in ((None, True), (0.999, False)):
-        prompt = sort(server, [name, LARGE], engine=ENGINE, min_probability=threshold)
+    rows = [{"text": f"nothing {number}"} for number in range(30)]  # Their probability is 0.5.
+    for trained, is_drift in ((0.99, True), (0.5, False)):
+        name = first_stage(tmp_path / str(trained), agreeing=[trained] * 90 + [0.6] * 10)
+        # The stage never abstains, so only its probabilities can reveal the drift.
+        prompt = sort(server, [name, LARGE], engine=ENGINE, min_probability=0)
         async with wrap(Step("sort", prompt), store="memory") as coordinator:
             status = await coordinator.batch(rows, name="june").aio.run()
-        assert ["against 10.0 % in training" in it for it in status.warnings] == [True] * is_drift
+        assert ["against 0.951 in training" in it for it in status.warnings] == [True] * is_drift
 
 
 def test_differences_from_the_pilot_are_named(
