@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -43,11 +43,18 @@ class CandidateSearch:
         self._candidates = candidates
 
     async def for_retry(
-        self, ctx: StepContext, prompt: Prompt, system: str, text: str, read: Callable[[str], Any]
+        self,
+        ctx: StepContext,
+        prompt: Prompt,
+        system: str,
+        text: str,
+        read: Callable[[Sequence[str], str], Any],
+        load_row: Callable[[], Awaitable[Sequence[str]]],
     ) -> Resampling | None:
         """Return the settings of a request that avoids the rejected replies, or None.
 
-        `system` and `text` are the filled prompts. `read` returns the data of a reply.
+        `system` and `text` are the filled prompts. `read` returns the data of a reply, given the
+        texts from `load_row`.
 
         Raises:
             NonRetryableError: A step with a vote has called the prompt.
@@ -63,7 +70,8 @@ class CandidateSearch:
         if not requests:
             return None
         rejected = [it.reply for it in requests if it.reply is not None]
-        values_of = partial(_values_of, read, OutputType(prompt, ctx.step_name))
+        data_in = partial(read, await load_row())
+        values_of = partial(_values_of, data_in, OutputType(prompt, ctx.step_name))
         return Resampling(_TEMPERATURE, self._candidates, partial(_first_new, rejected, values_of))
 
 

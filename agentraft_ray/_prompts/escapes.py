@@ -6,23 +6,41 @@ In JSON, ``"\frac"`` with a single backslash is valid, and means a form feed fol
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from agentraft_ray._values.content import texts_in
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["check_escapes"]
+__all__ = ["check_escapes", "may_have_escapes"]
 
-_NAMES = {"\b": "a backspace", "\f": "a form feed", "\0": "a NUL character"}
+_NAMES = {
+    "\b": "a backspace",
+    "\f": "a form feed",
+    "\0": "a NUL character",
+    # Common commands of LaTeX, as JSON decodes them. Their first character alone may be intended.
+    **dict.fromkeys(["\frac", "\forall"], "a form feed"),
+    **dict.fromkeys(["\times", "\theta", "\text{"], "a tab"),
+    "\right": "a carriage return",
+}
+_ESCAPE = re.compile(r"[\b\f\0]|\\(?:[bf]|u000[08cC])")
 
 
-def check_escapes(data: Any, prompt: str, ctx: StepContext) -> None:
-    """Raise OutputRejected if a reply's data has a control character that its prompt lacks."""
+def may_have_escapes(reply: str) -> bool:
+    """Return whether a reply may have a backspace, a form feed or a NUL, before it is decoded."""
+    return _ESCAPE.search(reply) is not None
+
+
+def check_escapes(data: Any, prompt: str, row: Sequence[str], ctx: StepContext) -> None:
+    """Raise OutputRejected if a reply's data has a control character that its prompt lacks.
+
+    `row` includes the texts of the attached files.
+    """
     written = "".join(_texts_and_keys(data))
-    for character, name in _NAMES.items():
-        if character in written and not _is_in_prompt(character, prompt, ctx):
+    for found, name in _NAMES.items():
+        if found in written and not _is_in_prompt(found, prompt, row, ctx):
             raise OutputRejected(
                 f"The reply contains {name}. In a JSON string, write each backslash twice, as in "
                 r'"\\frac" or "C:\\bin".',
@@ -42,11 +60,14 @@ def _texts_and_keys(data: Any) -> Iterator[str]:
             waiting += item
 
 
-def _is_in_prompt(character: str, prompt: str, ctx: StepContext) -> bool:
-    """Return whether a prompt has a character, either as it is or in a value written as JSON."""
-    if character in prompt:
+def _is_in_prompt(found: str, prompt: str, row: Sequence[str], ctx: StepContext) -> bool:
+    """Return whether a prompt has a text, either as it is or in a value written as JSON."""
+    if any(found in text for text in (prompt, *row)):
         return True
     texts = texts_in([ctx.task.inputs, dict(ctx.outputs)])
     return any(
-        json.dumps(text, ensure_ascii=False) in prompt for text in texts if character in text
+        json.dumps(text, ensure_ascii=is_ascii) in prompt
+        for text in texts
+        if found in text
+        for is_ascii in (False, True)
     )

@@ -1,22 +1,26 @@
-"""The text that a row contributes to a prompt, whose tags a reply may repeat."""
+"""The text that a row contributes to a prompt, whose tags and escapes a reply may repeat."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from agentraft_ray._prompts.escapes import may_have_escapes
 from agentraft_ray._providers.attachments import unpacked
 from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.file import File
 
 
-async def row_texts(reply: str, parts: Iterable[str | File], *templates: object) -> list[str]:
-    """Return the texts of a prompt that are not from a template, if the reply seems to reason.
+def needs_row(reply: str) -> bool:
+    """Return whether the reading of a reply depends on `row_texts`, which may read files."""
+    return may_have_escapes(reply) or without_reasoning(reply) != reply
+
+
+async def row_texts(parts: Iterable[str | File], *templates: object) -> list[str]:
+    """Return the texts of a prompt that are not from a template.
 
     All text of a prompt function counts, because it may come from the row.
     """
-    if without_reasoning(reply) == reply:
-        return []
     texts = []
     for part in parts:
         if isinstance(part, File):

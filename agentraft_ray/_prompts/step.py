@@ -22,7 +22,7 @@ from agentraft_ray._prompts.retries import (
     correction_by_reviewers,
     resampling_for,
 )
-from agentraft_ray._prompts.row_text import row_texts
+from agentraft_ray._prompts.row_text import needs_row, row_texts
 from agentraft_ray._prompts.servers import Servers, require_provider
 from agentraft_ray._prompts.template import (
     check_attached,
@@ -204,7 +204,8 @@ def llm(
         # The description of the output is no template.
         sent = filled + instructions.removeprefix(system)
         read = partial(_data_in, form, filled + text, ctx)
-        retry = await search.for_retry(ctx, declared, sent, text, read)
+        load_row = partial(row_texts, [filled, *unhinted], system, prompt)
+        retry = await search.for_retry(ctx, declared, sent, text, read, load_row)
         parts = _followed_by(unhinted, correction_by_reviewers(ctx) if retry else correction(ctx))
         text = _text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
@@ -212,9 +213,8 @@ def llm(
             reply = await ctx.call(
                 _bound(sender.ask, parts, retry), sent, text, name=name, kind="model"
             )
-        if output is str:
-            return read(reply, await row_texts(reply, [filled, *unhinted], system, prompt))
-        return _validated(read(reply), declared, ctx)
+        data = read(await load_row() if needs_row(reply) else (), reply)
+        return data if output is str else _validated(data, declared, ctx)
 
     search = CandidateSearch(
         candidates, models.config_of(models.default) if models.default else None
@@ -278,11 +278,12 @@ def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
 
 
 def _data_in(
-    form: OutputFormat, prompt: str, ctx: StepContext, reply: str, row: Sequence[str] = ()
+    form: OutputFormat, prompt: str, ctx: StepContext, row: Sequence[str], reply: str
 ) -> Any:
     """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
-    data = form.parse(reply, prompt, row)
-    check_escapes(data, prompt, ctx)
+    # In JSON, the row's tags are within strings, so they never start the reply.
+    data = form.parse(reply, prompt, () if form.instructions else row)
+    check_escapes(data, prompt, row, ctx)
     return data
 
 

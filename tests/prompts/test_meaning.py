@@ -11,7 +11,16 @@ import msgspec
 import pydantic
 import pytest
 
-from agentraft_ray import LLMVerifier, RulesVerifier, RunResult, Step, Task, llm, wrap
+from agentraft_ray import (
+    File,
+    LLMVerifier,
+    RulesVerifier,
+    RunResult,
+    Step,
+    Task,
+    llm,
+    wrap,
+)
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 
 NAMES = "1 = URGENT, 2 = SPAM"
@@ -102,8 +111,25 @@ async def test_stray_control_character_is_rejected(
     assert (await run(server, dict[str, list[str]], text)).output == right
 
 
-@pytest.mark.parametrize("text", ["one\ftwo", {"pages": ["one\ftwo"]}])
+@pytest.mark.parametrize("formula", [r"\frac{1}{2}", r"2 \times 3", r"\left(x\right)"])
+async def test_page_break_excuses_no_formula(server: ModelServer, formula: str) -> None:
+    wrong = '{"value": ["' + formula.replace(r"\l", r"\\l") + '"]}'
+    right = json.dumps({"value": [formula]})
+    server.script = lambda it: Reply(text=right if "backslash" in it.user else wrong)
+    assert (await run(server, list[str], "one\ftwo")).output == [formula]
+
+
+@pytest.mark.parametrize("text", ["one\ftwo", {"pages": ["one\ftwo"]}, File(b"one\ftwo")])
 async def test_form_feed_of_the_input_is_kept(server: ModelServer, text: Any) -> None:
     server.script = lambda _: Reply(verdict={"value": ["one\ftwo"]})
     assert (await run(server, list[str], text)).output == ["one\ftwo"]
     assert len(server.requests) == 1
+
+
+async def test_form_feed_of_an_escaped_input_is_kept(server: ModelServer) -> None:
+    text = "caf\u00e9\ftea"
+    server.script = lambda _: Reply(text=text)
+    url = server.base_url("openai")
+    copy = llm(lambda ctx: json.dumps(ctx.task.inputs["text"]), model="openai:a", base_url=url)
+    async with wrap(Step("copy", copy), store="memory") as coordinator:
+        assert (await coordinator.run(Task("Copy", {"text": text}))).output == text

@@ -175,6 +175,16 @@ async def test_search_attaches_the_files(server: ModelServer) -> None:
     assert all("Disposals" in request.user for request in server.requests)
 
 
+async def test_sample_may_copy_the_form_feed_of_a_file(server: ModelServer) -> None:
+    server.script = sampling(choice(amount(370), -1), choice("one\ftwo", -2))
+
+    def is_copied(output: str) -> bool:
+        return output.startswith("one")
+
+    step = Step("read", prompt_for(server, output=str, candidates=2), verifier=is_copied)
+    assert (await run(step, Task("Copy", {"line": File(b"one\ftwo")}))).output == "one\ftwo"
+
+
 async def test_likeliest_sample_is_repeated_if_none_is_new(server: ModelServer) -> None:
     server.script = sampling(choice("no JSON", -1), choice(amount(370), -2))
     seen = []
