@@ -27,6 +27,7 @@ from agentraft_ray._prompts.servers import Servers, require_provider
 from agentraft_ray._prompts.template import (
     check_attached,
     check_names,
+    enum_legend,
     placeholders_of,
     render,
     render_system,
@@ -171,7 +172,8 @@ def llm(
 
     async def filled_in(ctx: StepContext) -> tuple[str, _Parts]:
         parts = await _parts_of(prompt, ctx)
-        return render_system(system, prompt, ctx) if system else "", parts
+        filled = render_system(system, prompt, ctx) if system else ""
+        return _paragraphs(filled, enum_legend(placeholders, form.instructions, ctx)), parts
 
     models = StepModels(
         listed=listed,
@@ -202,7 +204,7 @@ def llm(
         filled, unhinted = await filled_in(ctx)
         text = _text_of(unhinted)
         # The description of the output is no template.
-        sent = filled + instructions.removeprefix(system)
+        sent = _paragraphs(filled, form.instructions)
         read = partial(_data_in, form, filled + text, ctx)
         load_row = partial(row_texts, [filled, *unhinted], system, prompt)
         retry = await search.for_retry(ctx, declared, sent, text, read, load_row)

@@ -12,6 +12,7 @@ from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import files_in, leaves
+from agentraft_ray._values.enum_names import describe_enums_in
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
 from agentraft_ray._values.instances import is_data_class
 from agentraft_ray._values.media_types import type_by_name
@@ -92,6 +93,17 @@ def render(template: str, ctx: StepContext, *, needs_input: bool = True) -> list
             f"the prompt must have an input, got blank or null for {', '.join(values)}."
         )
     return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
+
+
+def enum_legend(placeholders: Collection[str], instructions: str, ctx: StepContext) -> str:
+    """Return the names of the enum members whose values fill the placeholders, or "".
+
+    Only outputs can be enums, because a task's inputs are plain data.
+    """
+    if not ctx.outputs:
+        return ""
+    values = [value_of(name, ctx.task, ctx.outputs) for name in placeholders]
+    return "\n".join(describe_enums_in(values, instructions))
 
 
 def check_attached(prompt: str, ctx: StepContext) -> None:

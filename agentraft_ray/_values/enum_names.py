@@ -7,7 +7,9 @@ import re
 from collections.abc import Iterable
 from enum import Enum
 
-__all__ = ["describe_members"]
+from agentraft_ray._values.content import leaves
+
+__all__ = ["describe_enums_in", "describe_members"]
 
 
 def describe_members(members: Iterable[object]) -> str:
@@ -23,6 +25,18 @@ def describe_members(members: Iterable[object]) -> str:
         f"{json.dumps(member.value, ensure_ascii=False, default=str)} = {member.name}"
         for member in named
     )
+
+
+def describe_enums_in(value: object, prompt: str) -> list[str]:
+    """Return a line for each enum within a value whose members a prompt's schema does not name."""
+    found = (leaf for _, leaf in leaves(value, keys=True))
+    kinds = dict.fromkeys(type(leaf) for leaf in found if isinstance(leaf, Enum))
+    names = {kind: describe_members(kind) for kind in kinds}
+    return [
+        f"(The values of {kind.__name__} mean: {text})"
+        for kind, text in names.items()
+        if json.dumps(text, ensure_ascii=False)[1:-1] not in prompt
+    ]
 
 
 def _letters(value: object) -> str:

@@ -14,6 +14,7 @@ import pytest
 from agentraft_ray import (
     File,
     LLMVerifier,
+    Pipeline,
     RulesVerifier,
     RunResult,
     Step,
@@ -133,3 +134,20 @@ async def test_form_feed_of_an_escaped_input_is_kept(server: ModelServer) -> Non
     copy = llm(lambda ctx: json.dumps(ctx.task.inputs["text"]), model="openai:a", base_url=url)
     async with wrap(Step("copy", copy), store="memory") as coordinator:
         assert (await coordinator.run(Task("Copy", {"text": text}))).output == text
+
+
+@pytest.mark.parametrize(
+    ("prompt", "system"), [("Answer {sort}", ""), ("Answer {goal}", "It is {sort.kinds}.")]
+)
+async def test_later_step_sees_the_names(server: ModelServer, prompt: str, system: str) -> None:
+    server.script = lambda _: Reply(verdict={"kinds": [2]})
+    url = server.base_url("openai")
+    steps = [
+        Step("sort", llm("Sort {goal}", model="openai:a", output=Ticket, base_url=url)),
+        Step("answer", llm(prompt, system=system, model="openai:a", base_url=url)),
+        Step("sum", llm("Sum up {goal}", model="openai:a", base_url=url)),
+    ]
+    async with wrap(Pipeline(steps), store="memory") as coordinator:
+        assert (await coordinator.run(Task("You won!"))).success
+    assert [it.system.count(NAMES) for it in server.requests] == [1, 1, 0]
+    assert "[2]" in server.requests[1].system + server.requests[1].user

@@ -11,7 +11,6 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from enum import Enum
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -51,8 +50,8 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import files_in, leaves, render, texts_in, windows
-from agentraft_ray._values.enum_names import describe_members
+from agentraft_ray._values.content import files_in, render, texts_in, windows
+from agentraft_ray._values.enum_names import describe_enums_in
 from agentraft_ray._values.file import File
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import (
@@ -450,7 +449,8 @@ class LLMVerifier(ThresholdVerifier):
 
     def _prepare(self, request: VerifyInput) -> tuple[JudgeSources, list[str]]:
         """Return the sources and the output's windows. This may read files and the store."""
-        text = render(request.output) + _member_names_in(request)
+        prompts = "".join(it.system for it in request.step.prompt_texts)
+        text = "\n".join([render(request.output), *describe_enums_in(request.output, prompts)])
         size, overlap = self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
@@ -718,17 +718,4 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
         None
         if found is None
         else LLMVerifier(provider=found.provider, model=found.model, region=found.region)
-    )
-
-
-def _member_names_in(request: VerifyInput) -> str:
-    """Return a line for each enum in the output whose members the step's prompt does not name."""
-    values = (leaf for _, leaf in leaves(request.output, keys=True))
-    kinds = dict.fromkeys(type(value) for value in values if isinstance(value, Enum))
-    prompts = "".join(it.system for it in request.step.prompt_texts) if kinds else ""
-    names = {kind: describe_members(kind) for kind in kinds}
-    return "".join(
-        f"\n(The values of {kind.__name__} mean: {text})"
-        for kind, text in names.items()
-        if json.dumps(text, ensure_ascii=False)[1:-1] not in prompts
     )
