@@ -6,14 +6,14 @@ from collections.abc import Iterable
 
 from agentraft_ray._prompts.escapes import may_have_escapes
 from agentraft_ray._providers.attachments import unpacked
-from agentraft_ray._providers.responses.reasoning import without_reasoning
+from agentraft_ray._providers.responses.reasoning import may_have_reasoning
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.file import File
 
 
 def needs_row(reply: str) -> bool:
     """Return whether the reading of a reply depends on `row_texts`, which may read files."""
-    return may_have_escapes(reply) or without_reasoning(reply) != reply
+    return may_have_escapes(reply) or may_have_reasoning(reply)
 
 
 async def row_texts(parts: Iterable[str | File], *templates: object) -> list[str]:

@@ -404,6 +404,12 @@ async def test_text_of_the_row_is_not_reasoning(server: ModelServer, form: str) 
     assert "cannot be told" in await answer_to(server, row, f"{answer}\nOr: {answer}")
 
 
+@pytest.mark.parametrize("own", ["Keep the <think> tag.", "Keep <think> and </think> as they are."])
+async def test_reasoning_about_the_rows_tags_does_not_ship(server: ModelServer, own: str) -> None:
+    reply = f"{own}\n</think>\n<think>c</think>d"
+    assert "cannot be told" in await answer_to(server, "<think>a</think>b", reply)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "reply", "expected"),

@@ -29,6 +29,11 @@ _CLOSING = re.compile(
 _MENTION = re.compile(r"(?s)\w \0[ .,]|.?([`'\"])\0\1")
 
 
+def may_have_reasoning(reply: str) -> bool:
+    """Return whether a reply has a tag that may start or end reasoning."""
+    return bool(_OPENING.match(reply) or _CHANNEL.match(reply) or _CLOSING.search(reply))
+
+
 def without_reasoning(
     reply: str,
     prompt: str = "",
@@ -75,7 +80,12 @@ def without_reasoning(
         or (tag in prompt and not before.endswith("\n") and not _count(tag, row))
         or _is_mention(found)
     )
-    if is_quoted or has_answer(before):
+    if has_answer(before):
+        return reply
+    if is_quoted:
+        # A model that reasons about the tags of its row also quotes them.
+        if 0 < _count(tag, row) < _count(tag, [reply]):
+            raise _surplus_error(reply, tag)
         return reply
     return _answer(reply, tag, _without_control(reply[found.end() :], row), row)
 
@@ -97,7 +107,11 @@ def _answer(reply: str, closing: str, rest: str, row: Sequence[str]) -> str:
     has_second_block = _OPENING.match(rest) or _CHANNEL.match(rest)
     if in_reply == in_row + 1 and (has_second_block or not may_be_copy):
         return rest
-    raise OutputRejected(
+    raise _surplus_error(reply, closing)
+
+
+def _surplus_error(reply: str, closing: str) -> OutputRejected:
+    return OutputRejected(
         f"The reply has more {closing} tags than its row, so its reasoning cannot be told from "
         "the row's text. Use a typed output.",
         hint="Reply only with the requested text, without reasoning of your own.",
