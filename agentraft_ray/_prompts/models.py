@@ -128,12 +128,16 @@ class StepModels:
 
     def settings(self) -> dict[str, object]:
         """Return the settings that belong to the step's version."""
-        return self._settings(self.default, self.options.versioned, self.servers.addresses())
+        options = _simplified(self.options.versioned, self.named)
+        servers = _simplified(self.servers.addresses(), self.named)
+        return self._settings(self.default, options, servers)
 
     def pilot_settings(self, default: str | None) -> dict[str, object]:
         """Return the `settings` of the step without first stages, and with this `model=`."""
-        options = _without_first_stages(self.options.versioned)
-        return self._settings(default, options, _without_first_stages(self.servers.addresses()))
+        others = [default] if default else [it for it in self.listed if not may_abstain(it)]
+        options = _without_first_stages(self.options.versioned, others)
+        servers = _without_first_stages(self.servers.addresses(), others)
+        return self._settings(default, options, servers)
 
     def _settings(
         self, default: str | None, options: Mapping[str, Any], servers: Mapping[str, str]
@@ -153,13 +157,25 @@ def _is_trained(model: str | None) -> bool:
     return str(model).startswith(f"{TRAINED}:")
 
 
-def _without_first_stages(entries: Mapping[str, Any]) -> dict[str, Any]:
+def _simplified(entries: Mapping[str, Any], models: Sequence[str]) -> Mapping[str, Any]:
+    """Return an argument by model as a single value, if its only entry applies to all models."""
+    if len(entries) != 1 or not models:
+        return entries
+    ((entry, value),) = entries.items()
+    is_shared = all(entry in (model, model.partition(":")[0]) for model in models)
+    return {"": value} if is_shared else entries
+
+
+def _without_first_stages(entries: Mapping[str, Any], others: Sequence[str]) -> Mapping[str, Any]:
     """Return the entries of an argument by model, as they were before a decision model was added.
 
-    A second provider has forced the author to turn a single value into a dict.
+    A second provider has forced the author to turn a single value into a dict. `others` are the
+    remaining models, or an empty list if only a `Vote` names them.
     """
     kept = {name: value for name, value in entries.items() if not may_abstain(f"{name}:")}
-    return {"": next(iter(kept.values()))} if len(kept) == 1 < len(entries) else kept
+    if not others and len(kept) == 1 < len(entries):
+        return {"": next(iter(kept.values()))}
+    return _simplified(kept, others)
 
 
 @contextmanager

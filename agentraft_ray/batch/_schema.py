@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import MAX_NESTING
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_like
@@ -226,7 +227,8 @@ class ResultColumns:
             problems.discard(MISFIT)
             cells.append(self._other.fitted(other, row.output, problems))
         notes = [row.reason, _OUTDATED if row.outdated else ""]
-        if row.status == "succeeded" and row.pipeline_version not in (None, self._version):
+        version = row.pipeline_version or self._version
+        if row.status == "succeeded" and not covers(self._version, version):
             notes.append(_STALE)
         reason = " ".join(filter(None, [*notes, *sorted(problems)])) or None
         values = [*cells, *steps, row.status, reason]

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+import json
 import logging
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -284,6 +286,47 @@ async def test_adding_a_stage_keeps_the_pilot(server: ModelServer, place: str) -
         assert answers == [(LARGE, None)] * 5 + [(SMALL, 0.99)] * 15
         assert (await batch.report()).stages[f"sort: {SMALL}"].answered == 15
     assert len(server.requests) == 20
+
+
+async def test_export_does_not_call_the_pilot_stale(server: ModelServer, tmp_path: Path) -> None:
+    store = InMemoryCheckpointStore()
+    tickets = rows((2, SURE))
+    async with shop(Step("sort", sort(server, LARGE)), store) as coordinator:
+        await batch_of(coordinator, tickets).run(sample=1)
+    async with shop(Step("sort", sort(server)), store) as coordinator:
+        await batch_of(coordinator, tickets).run(output=tmp_path / "teams.jsonl")
+    lines = (tmp_path / "teams.jsonl").read_text().splitlines()
+    assert [json.loads(line)["reason"] for line in lines] == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("pilot", "staged", "stale"),
+    [
+        ({"seed": 1}, {"openai": {"seed": 1}}, 0),
+        ({"seed": 1}, {LARGE: {"seed": 1}, SMALL: {"seed": 2}}, 0),
+        ({"openai": {"seed": 1}}, {"openai": {"seed": 1}, SMALL: {"seed": 2}}, 0),
+        ({"seed": 1}, {"openai": {"seed": 2}}, 1),
+        ({"seed": 1}, {SMALL: {"seed": 1}}, 1),
+    ],
+)
+@pytest.mark.parametrize("others", [[LARGE], [LARGE, LARGE], [LARGE, "openai:other"]])
+async def test_options_by_model_keep_the_pilot(
+    server: ModelServer,
+    pilot: dict[str, Any],
+    staged: dict[str, Any],
+    stale: int,
+    others: list[str],
+) -> None:
+    store = InMemoryCheckpointStore()
+    tickets = rows((1, SURE))
+    model = others if "openai:other" in others else LARGE
+    async with shop(Step("sort", sort(server, model, options=pilot)), store) as coordinator:
+        await batch_of(coordinator, tickets).run()
+    step = Step("sort", sort(server, [SMALL, *others], options=staged))
+    async with shop(step, store) as coordinator:
+        plan = await batch_of(coordinator, tickets).plan()
+    has_lost_options = "openai:other" in others and LARGE in staged
+    assert plan.stale == (stale or has_lost_options)
 
 
 @pytest.mark.usefixtures("no_spot_checks")
