@@ -50,6 +50,7 @@ class TrainingSources:
         class_fields: The declared classes of each field. See `Shape.class_fields`.
         placeholders: The names in the step's prompt template.
         step: The step in the last batch, or None without batches.
+        path: The field that holds the class in those batches, or "" for the whole output.
     """
 
     method: Method
@@ -57,6 +58,7 @@ class TrainingSources:
     class_fields: dict[str, list[Any]] = field(default_factory=dict)
     placeholders: Sequence[str] = ()
     step: StepSpec | None = None
+    path: str = ""
 
 
 async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSources:
@@ -76,10 +78,11 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
         steps = [await sample.step(settings.step) for sample in samples]
         plans = [await sample.plan() for sample in samples]
         class_fields = _class_fields(steps)
-        method = _method(settings, is_class="" in class_fields)
+        path = settings.field or _only_field(steps[-1])
+        method = _method(settings, is_class=path in class_fields)
         if method == "classifier":
             _check_same_step(steps, plans)
-            _warn_of_changed_classes(steps, settings.field or "")
+            _warn_of_changed_classes(steps, path)
         for sample, step in zip(samples, steps, strict=True):
             if method == "classifier":
                 outputs += await sample.class_outputs(step.name)
@@ -90,7 +93,14 @@ async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSource
     if method == "head" and settings.method is None:
         _suggest_classifier(outputs, list(class_fields), plans[-1])
     placeholders = next((step.placeholders for step in reversed(steps) if step.placeholders), ())
-    return TrainingSources(method, outputs, class_fields, placeholders, steps[-1])
+    return TrainingSources(method, outputs, class_fields, placeholders, steps[-1], path)
+
+
+def _only_field(step: StepSpec) -> str:
+    """Return the name of the field if the step returns a record of a single class, or else ""."""
+    shape = Shape.decode(step.shape)
+    names = list(shape.class_fields())
+    return names[0] if len(names) == 1 and names == list(shape.parts) else ""
 
 
 def _class_fields(steps: Sequence[StepSpec]) -> dict[str, list[Any]]:
@@ -168,7 +178,7 @@ def training_data(sources: TrainingSources, settings: Settings) -> ClassData | O
     if len(steps) > 1 and not settings.batches:
         raise InvalidConfig(f"--step must select one of {', '.join(steps)} for a classifier.")
     everything = grouped([*outputs, *(test or ())])
-    path = settings.field or ""
+    path = settings.field or sources.path
     return class_data(
         everything[: len(outputs)],
         None if test is None else everything[len(outputs) :],

@@ -155,7 +155,8 @@ async def train_verifier(
             the data are the reviews of all finished runs.
         client: The client or coordinator of the store. Defaults to ``Client()``.
         step: The step to verify. For a classifier, it defaults to the audited or the last step.
-        field: The field of a record that holds the class, such as ``order.kind``.
+        field: The field of a record that holds the class, such as ``order.kind``. Defaults to
+            the only field of a batch's records, if that is a class.
         inputs: The inputs and earlier steps from which a classifier predicts the class. Defaults to
             those that the step's prompt names, or to its only input.
         method: "classifier" predicts the class from the inputs, and is the default for a `Literal`,

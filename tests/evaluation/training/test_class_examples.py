@@ -201,6 +201,23 @@ async def test_field_is_labelled_by_its_own_value(capsys: pytest.CaptureFixture[
     assert "1 answers name no class" in capsys.readouterr().out
 
 
+@dataclass
+class OnlyKind:
+    kind: Kind
+
+
+@pytest.mark.slow
+async def test_only_field_of_a_record_is_the_class() -> None:
+    def route(ctx: StepContext) -> OnlyKind:
+        return OnlyKind(Kind(sort(ctx)))
+
+    async with wrap(Step("route", route), store="memory") as shop:
+        await shop.batch(ROWS, name="b").aio.run()
+        assert (await data_of(shop)).field == "kind"
+        with pytest.raises(InvalidConfig, match="Label more rows"):
+            await data_of(shop, method="head")
+
+
 @pytest.mark.slow
 async def test_prompt_names_the_inputs_of_a_middle_step() -> None:
     def reply(request: Any) -> Reply:
