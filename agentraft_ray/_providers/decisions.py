@@ -107,9 +107,10 @@ async def open_client(config: ProviderConfig) -> DecisionClient:
     import openai  # noqa: PLC0415 - optional dependency
 
     client = DecisionClient(openai, openai.AsyncOpenAI, config)
-    if config.provider == SYSTEM_ONE:  # The SDK has read the ids of the user's account at OpenAI.
+    if config.provider == SYSTEM_ONE:  # The SDK has read the user's settings for OpenAI.
         client._sdk.organization = None
         client._sdk.project = None
+        client._sdk._custom_headers = {}
     return client
 
 

@@ -183,6 +183,7 @@ async def test_key_goes_only_to_its_own_server(
     server.script = answer
     monkeypatch.setenv("OPENAI_API_KEY", "of-openai")
     monkeypatch.setenv("OPENAI_ORG_ID", "of-openai")
+    monkeypatch.setenv("OPENAI_CUSTOM_HEADERS", "X-Gateway-Key: of-openai")
     monkeypatch.setenv("TYPESAFE_API_KEY", "of-typesafe")
     for model in (SMALL, OPENAI):
         await run(sort(server, model))
