@@ -36,6 +36,7 @@ from agentraft_ray._values.content import leaves, render
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Price, ProviderLimits
 from agentraft_ray.taxonomy import MAX_SCORE, Cost, ErrorType, VerificationResult, VerifierFault
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import (
     Spending,
     VerifyInput,
@@ -218,6 +219,8 @@ class DecisionVerifier(ThresholdVerifier):
         own = _classes_in(request)
         if own and any(prompt.template for prompt in request.step.prompt_texts):
             request = replace(request, calls=[it for it in request.calls if it.kind != "model"])
+        elif own:
+            request = replace(request, calls=[*map(_with_messages, request.calls)])
         sources = JudgeSources(request)
         if sources.files:
             return abstention([file for _, file in sources.files], self.name)
@@ -298,6 +301,15 @@ class DecisionVerifier(ThresholdVerifier):
         return VerificationResult.ok(
             confidence=1 - worst.score, score=worst.score, reasoning=reasoning, **facts
         )
+
+
+def _with_messages(call: TracedCall) -> TracedCall:
+    """Return a call of `llm` like an agent's call, whose prompts count as sources."""
+    if call.kind != "model" or call.arguments.keys() != {"system", "prompt"}:
+        return call
+    texts = {"system": call.arguments["system"], "user": call.arguments["prompt"]}
+    messages = [{"role": role, "content": text} for role, text in texts.items() if text]
+    return replace(call, arguments={"messages": messages})
 
 
 def _classes_in(request: VerifyInput) -> dict[str, str]:

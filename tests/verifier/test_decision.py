@@ -12,7 +12,7 @@ import pytest
 
 from agentraft_ray import Budget, File, Guard, Price, Step, StepContext, Task, wrap
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import DecisionVerifier, LabelledCase, TieredVerifier, VerdictKind
 from agentraft_ray.verifier._base import ask
 from tests.prompts.teams import LARGE, SMALL, Team, answer, large_requests, sort, ticket
@@ -72,6 +72,37 @@ async def test_own_choice_does_not_see_the_output(server: ModelServer) -> None:
     assert "login" not in request.user
     assert ("has answered" in own, "has answered login" in further) == (False, True)
     assert "Is that team open?" in str(result.waiting_for)
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+async def test_own_choice_sees_a_prompt_that_code_has_built(
+    server: ModelServer, is_called: bool
+) -> None:
+    replies = iter(["billing", "login"])
+
+    def script(request: ProviderRequest) -> Reply:
+        if request.mechanism == "decision":
+            return Reply(probabilities=[{"login": 1}])
+        return Reply(verdict={"value": next(replies)})
+
+    def build(ctx: StepContext) -> str:
+        return f"Passwords belong to the last team. {ctx.task.inputs['text']}"
+
+    def is_open(output: str) -> bool:
+        return output != "billing"
+
+    async def route(ctx: StepContext) -> Team:
+        return await prompt(ctx)
+
+    server.script = script
+    prompt = sort(server, LARGE, template=build, system="You work for a bank.")
+    step = Step("sort", route if is_called else prompt, verifier=[is_open, verifier_at(server)])
+    result = await run(step, Task("Sort", {"text": "I forgot my password."}))
+    request = server.requests[-1]
+    assert result.output == "login"
+    assert "Passwords belong to the last team. I forgot my password." in request.user
+    assert "You work for a bank." in json.dumps(request.body)
+    assert "is_open" not in request.user, "the hint is no part of the task"
 
 
 async def test_doubted_class_moves_to_the_next_model_without_a_hint(server: ModelServer) -> None:
