@@ -167,10 +167,6 @@ class BatchSample:
         data = (own or log.committed) if row.is_reviewed else (log.committed or own)
         if data is None:
             return None
-        _, probability = log.state.answers.commits.get(log.index or 0, ("", None))
-        is_from_stage = probability is not None and data == log.committed
-        if authors := [reply for reply in replies if reply.data == data]:
-            is_from_stage = is_from_stage or all(reply.is_from_stage for reply in authors)
         request = replace(log.request(data), calls=())
         case = LabelledCase(request, pipeline=log.state.plan.spec.name, origin=UNLABELLED)
         reviews = [
@@ -198,7 +194,7 @@ class BatchSample:
             is_right = False
         case = replace(case, expected=_WRONG if is_right is False else ErrorType.NONE)
         return self._output(case)._replace(
-            is_graded=is_right is not None, is_from_stage=is_from_stage
+            is_graded=is_right is not None, is_from_stage=_is_from_stage(log, data)
         )
 
     async def _logged_cases(self, entry: Entry) -> list[LabelledCase]:
@@ -209,6 +205,24 @@ class BatchSample:
 
     def _output(self, case: LabelledCase) -> LabelledOutput:
         return LabelledOutput(case, place=f"run {case.request.task.id}", id_column=self.id_column)
+
+
+def _is_from_stage(log: StepLog, data: bytes) -> bool:
+    """Return True if an output is a first stage's answer, or if code may have passed one on."""
+    state = log.state
+    index = log.index or 0
+    authors = [reply for reply in log.replies if reply.data == data]
+    if authors and all(reply.is_from_stage for reply in authors):
+        return True
+    answered = {at for at, (_, share) in state.answers.commits.items() if share is not None}
+    if state.plan.step(index).prompt_id:
+        return index in answered and data == log.committed
+    for key, child in state.started_children.items():
+        if child.answers and child.answers.probability is not None and key in state.holders:
+            answered.add(state.holders[key])
+    has_own_model = any(call.is_generated for reply in authors for call in reply.calls)
+    sources = [index] if has_own_model else [index, *state.plan.ancestors(index)]
+    return not answered.isdisjoint(sources)
 
 
 def _end_of_read_keys(head: Head) -> str:

@@ -28,6 +28,7 @@ from tests.evaluation.training.tickets import (
     truth,
     write_lines,
 )
+from tests.prompts import teams
 
 ROWS = [{"id": at, "text": text(at)} for at in range(60)]
 
@@ -216,6 +217,41 @@ async def test_only_field_of_a_record_is_the_class() -> None:
         assert (await data_of(shop)).field == "kind"
         with pytest.raises(InvalidConfig, match="Label more rows"):
             await data_of(shop, method="head")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "is_learned"),
+    [("alone", False), ("child", False), ("copied", False), ("asked again", True)],
+)
+async def test_answers_of_a_stage_do_not_train(
+    place: str, is_learned: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0)
+    unsure = [(30, "login 0.5 login"), (30, "login 0.5 delivery")]
+    rows = teams.rows((5, "billing 0.99 billing"), *unsure)
+
+    async def parent(ctx: StepContext) -> Team:
+        return await ctx.run(step, ctx.task)
+
+    def copy(ctx: StepContext) -> Team:
+        return ctx.outputs["sort"]
+
+    async def ask_again(ctx: StepContext) -> Team:
+        return await teams.sort(server, teams.LARGE)(ctx)
+
+    async with ModelServer(teams.answer) as server:
+        step = Step("sort", teams.sort(server))
+        steps = {
+            "alone": [step],
+            "child": [Step("parent", parent, children=[step])],
+            "copied": [step, Step("end", copy)],
+            "asked again": [step, Step("end", ask_again)],
+        }[place]
+        async with wrap(Pipeline(steps), store="memory") as shop:
+            await shop.batch(rows, name="b", id_column="id").aio.run()
+            examples = (await data_of(shop, inputs=["text"])).examples
+    assert len(examples) == 60 + 5 * is_learned
 
 
 @pytest.mark.slow
