@@ -288,6 +288,19 @@ async def test_adding_a_stage_keeps_the_pilot(server: ModelServer, place: str) -
     assert len(server.requests) == 20
 
 
+async def test_fork_does_not_count_the_pilot_as_corrected(server: ModelServer) -> None:
+    def pipeline(model: Any) -> Pipeline:
+        return Pipeline([Step("sort", sort(server, model)), Step("end", lambda _: "sent")])
+
+    store = InMemoryCheckpointStore()
+    async with shop(pipeline(LARGE), store) as coordinator:
+        await batch_of(coordinator, rows((1, SURE))).run()
+    async with shop(pipeline([SMALL, LARGE]), store) as coordinator:
+        batch = batch_of(coordinator, rows((1, SURE)))
+        await batch.fork("end", status="succeeded")
+        assert [row.accepted for row in await batch.rows()] == ["at once"]
+
+
 async def test_export_does_not_call_the_pilot_stale(server: ModelServer, tmp_path: Path) -> None:
     store = InMemoryCheckpointStore()
     tickets = rows((2, SURE))
