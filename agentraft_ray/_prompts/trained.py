@@ -24,6 +24,7 @@ from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.classes import class_of
+from agentraft_ray._values.comparison import content_digest
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, MissingExtra, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._placeholders import values_named
@@ -132,7 +133,7 @@ class TrainedModel:
         values = values_named(inputs.names, ctx.task, ctx.outputs)
         if not values:
             raise NonRetryableError(f"{inputs.flaw(values)}. Restore that name, or train again.")
-        if flaw := inputs.flaw(values):
+        if flaw := inputs.flaw(values) or self._changed_constant(ctx):
             return flaw
         with around_model_waits.get()():
             try:
@@ -142,6 +143,16 @@ class TrainedModel:
                 raise self._outage(FaultKind.UNAVAILABLE, str(error)) from None
         name, probability = classifier.best(vector, inputs.key(values))
         return Guess(self._classes.output({self._config.field: self._values[name]}), probability)
+
+    def _changed_constant(self, ctx: StepContext) -> str:
+        """Return the reason why a row may ask another question than the pilot did, or ""."""
+        for name, expected in self._config.inputs.constants:
+            values = values_named([name], ctx.task, ctx.outputs)
+            if values and content_digest(values, [name]) != expected:
+                reason = f"{name!r} has another value than in all rows of its pilot"
+                warn_once("%s abstains if %s. Run a new pilot.", self._name, reason)
+                return reason
+        return ""
 
     async def _vector(self, text: str) -> list[float]:
         def encode() -> list[int]:

@@ -14,14 +14,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+import msgspec
 import pytest
 
 from agentraft_ray import File, Pipeline, Step, Task, llm, wrap
+from agentraft_ray._serving.encoders.classifier import CLASSIFIER_CONFIG
 from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray._util.extras import is_installed
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.class_examples import choose_inputs
+from agentraft_ray.evaluation._training.dataset import LabelledOutput
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.verifier import LabelledCase, VLLMVerifier
 from tests.fake_vllm import COMMAND
 from tests.prompts.teams import LARGE, Team, sort
 from tests.serving.test_served_models import model
@@ -80,6 +84,25 @@ async def test_classifier_reads_an_earlier_step(server: ModelServer, tmp_path: P
     pipeline = Pipeline([Step("text", lambda _: SURE), Step("sort", prompt)])
     async with wrap(pipeline, store="memory") as coordinator:
         assert (await coordinator.run(Task("Sort"))).output == "delivery"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fast_polling")
+async def test_classifier_abstains_if_a_constant_of_its_pilot_changes(
+    server: ModelServer, tmp_path: Path
+) -> None:
+    name = first_stage(tmp_path)
+    pilot = [{"text": text, "topic": "the team"} for text in ("invoice", "parcel")]
+    outputs = [LabelledOutput(LabelledCase.of("billing", inputs=row), place="") for row in pilot]
+    config = json.loads((tmp_path / CLASSIFIER_CONFIG).read_text())
+    config["inputs"] = msgspec.to_builtins(choose_inputs(outputs, (), ["topic", "text"]))
+    (tmp_path / CLASSIFIER_CONFIG).write_text(json.dumps(config))
+
+    prompt = sort(server, [name, LARGE], engine=ENGINE, template="Choose {topic}: {text}")
+    async with wrap(Step("sort", prompt), store="memory") as coordinator:
+        for topic, expected in (("the team", name), ("the team that caused this", LARGE)):
+            result = await coordinator.run(Task("Sort", {"text": SURE, "topic": topic}))
+            assert result.steps[0].model == expected
 
 
 async def test_renamed_input_fails_with_advice(server: ModelServer, tmp_path: Path) -> None:

@@ -75,10 +75,13 @@ class ClassInputs(msgspec.Struct, frozen=True):
     Attributes:
         names: The inputs that form the text, in order.
         key_names: The inputs that copies of a row share, which exclude ids.
+        constants: The name and the `content_digest` of each placeholder that the classifier
+            ignores, because it had one value in all training rows.
     """
 
     names: tuple[str, ...]
     key_names: tuple[str, ...]
+    constants: tuple[tuple[str, str], ...] = ()
 
     def flaw(self, values: Mapping[str, Any]) -> str:
         """Return the reason why the classifier cannot read a row, or ""."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from agentraft_ray._serving.encoders.classifier import ClassInputs
 from agentraft_ray._values.classes import ClassNames, class_of
+from agentraft_ray._values.comparison import content_digest
 from agentraft_ray._values.content import fields_of, files_in, leaves
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._audit.trained_rows import content_columns, is_id
@@ -106,7 +107,12 @@ def choose_inputs(
     # A long text is cut at its end, so it must follow the short ones.
     names.sort(key=lambda name: max(map(len, texts[name])))
     whole = [{name: row[name] for name in names} for row in rows if row.keys() >= set(names)]
-    return ClassInputs(tuple(names), tuple(content_columns(whole, ids) if whole else names))
+    key_names = content_columns(whole, ids) if whole else names
+    ignored = [name for name in texts if name in placeholders and name not in names]
+    constants = [
+        (name, content_digest(next(row for row in rows if name in row), [name])) for name in ignored
+    ]
+    return ClassInputs(tuple(names), tuple(key_names), tuple(constants))
 
 
 def class_data(
