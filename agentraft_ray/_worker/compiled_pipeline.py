@@ -203,8 +203,8 @@ class CompiledPipeline:
     def step_settings(self) -> dict[str, str]:
         """A digest of each step's declared settings that the fingerprint omits."""
         own = {
-            spec.name: short_digest(self.versions[spec.name].settings, spec.voters)
-            for spec in self.plan.spec.block
+            step.name: short_digest(self.versions[step.name].settings, step.stages)
+            for step in self.pipeline.block
         }
         return own if self._pilot is None else _extended(self._pilot.step_settings, own)
 
@@ -212,8 +212,8 @@ class CompiledPipeline:
     def work_settings(self) -> dict[str, str]:
         """The values that `step_settings` would have if no declared child had a verifier."""
         own = {
-            spec.name: short_digest(self.versions[spec.name].work, spec.voters)
-            for spec in self.plan.spec.block
+            step.name: short_digest(self.versions[step.name].work, step.stages)
+            for step in self.pipeline.block
         }
         return own if self._pilot is None else _extended(self._pilot.work_settings, own)
 
@@ -495,6 +495,8 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
             parents = ()
         stages = step.stages
         retries = retry.max_retries if step.max_retries is None else step.max_retries
+        if step.has_retries:  # The model after the first stages keeps the retries of its pilot.
+            stages += stages[-1:] * retries
         steps.append(
             StepSpec(
                 step.name,

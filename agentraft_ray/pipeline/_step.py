@@ -292,7 +292,7 @@ class Step:
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
                 "vote=Vote(margin=3), for example."
             )
-        if self.vote is not None and self.vote.voters and self.max_retries:
+        if self.max_retries and not self.has_retries:
             raise InvalidPipeline(
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
                 "models, because stages replace retries. Repeat a stage instead."
@@ -379,6 +379,11 @@ class Step:
         is_plain = self.vote.key is None and may_abstain(self.stages[0][0])
         voters = [name for stage in others for name in stage]
         return voters[0] if is_plain and len(voters) == 1 else ""
+
+    @property
+    def has_retries(self) -> bool:
+        """Whether `max_retries` applies. Stages replace retries, unless they are first stages."""
+        return not self.stages or self.stages.count((self.only_model,)) == 1
 
     @property
     def prompt_texts(self) -> tuple[PromptText, ...]:

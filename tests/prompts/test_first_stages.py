@@ -409,6 +409,26 @@ async def test_evaluation_runs_a_step_with_a_first_stage(server: ModelServer) ->
     assert report.summary.verified["outputs"].counts
 
 
+@pytest.mark.parametrize(("max_retries", "requests"), [(None, 3), (0, 1), (4, 5)])
+async def test_large_model_keeps_its_retries(
+    server: ModelServer, max_retries: int | None, requests: int
+) -> None:
+    step = Step("sort", sort(server), verifier=is_not_billing, max_retries=max_retries)
+    async with shop(step, failure_threshold=100) as coordinator:
+        result = await coordinator.run(ticket("login 0.6 billing"))
+    assert result.status == "waiting"
+    hinted = ["Billing is closed" in request.user for request in large_requests(server)]
+    assert hinted == [False] + [True] * (requests - 1)
+
+
+async def test_number_of_retries_makes_no_row_stale(server: ModelServer) -> None:
+    store = InMemoryCheckpointStore()
+    for max_retries in (1, 3):
+        async with shop(Step("sort", sort(server), max_retries=max_retries), store) as coordinator:
+            status = await batch_of(coordinator, rows((2, UNSURE))).run()
+        assert (status.succeeded, status.stale, len(large_requests(server))) == (2, 0, 2)
+
+
 @pytest.mark.slow
 async def test_audit_measures_but_does_not_certify_a_first_stage(server: ModelServer) -> None:
     async with shop(Step("sort", sort(server))) as coordinator:

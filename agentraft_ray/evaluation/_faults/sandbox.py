@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._protocol.records import ChildCharged, OutputProposed, waits_only_for_humans
 from agentraft_ray._result import RunResult
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -26,7 +26,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.injection import TrialInterceptor, without_verifiers
 from agentraft_ray.evaluation._faults.recording import Recording, read_recording
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Criticality, Pipeline, Task
+from agentraft_ray.pipeline import Criticality, Pipeline, Step, Task
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier._base import Verifier, VerifyInput
@@ -114,8 +114,7 @@ class Sandbox:
         spec = self.compiled.plan.spec
         bare = without_verifiers(self.compiled.pipeline)
         alone = tuple(
-            replace(own, voters=step.vote.stages, vote_margin=1) if step.vote else own
-            for own, step in zip(spec.block, bare.block, strict=True)
+            _with_single_voters(own, step) for own, step in zip(spec.block, bare.block, strict=True)
         )
         return dataclasses.replace(
             self.compiled,
@@ -237,3 +236,10 @@ def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
         and entry.step == wait.step
         for entry in clean.entries
     )
+
+
+def _with_single_voters(own: StepSpec, bare: Step) -> StepSpec:
+    """Return a step's specification with the vote that it has without verifiers."""
+    if bare.vote is None:
+        return own
+    return replace(own, voters=own.voters if bare.has_retries else bare.stages, vote_margin=1)
