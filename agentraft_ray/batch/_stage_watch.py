@@ -26,7 +26,7 @@ def watch_stages(head: Head, stages: Mapping[str, StageUse]) -> None:
         if use.watch is None:
             continue
         key = watch_key(name, use.watch)
-        counts = head.stage_counts(key)
+        counts = head.stage_counts(key) + use.counts  # The head does not count this row yet.
         watch = head.watches.get(key, StageWatch())
         if watch.warning or counts.rows < max(_FIRST_ROWS, 2 * watch.tested_rows):
             continue

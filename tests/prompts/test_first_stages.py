@@ -239,9 +239,9 @@ async def test_batch_warns_about_drift(
 ) -> None:
     monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0.5)
     monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 60)
-    tickets = rows((70, SURE), (80, later))
+    tickets = rows((60, SURE), (60, later))  # The last row completes the second size.
     async with shop(Step("sort", sort(server))) as coordinator:
-        assert not (await batch_of(coordinator, tickets[:70]).run()).warnings
+        assert not (await batch_of(coordinator, tickets[:60]).run()).warnings
         with caplog.at_level(logging.WARNING):
             status = await batch_of(coordinator, tickets).run()
         snapshot = await take_snapshot(coordinator.client, {})
