@@ -43,12 +43,13 @@ async def run(step: Step, text: str = "The courier lost my parcel.") -> RunResul
 
 def sort(url: str, *names: str, output: Any = Team, **options: Any) -> Step:
     urls = {name.partition(":")[0]: url for name in names}
-    prompt = llm("Ticket: {text}", output=output, model=list(names), base_url=urls, **options)
+    template = "Which team handles this ticket? {text}"
+    prompt = llm(template, output=output, model=list(names), base_url=urls, **options)
     return Step("sort", prompt)
 
 
 async def test_first_stage_answers_or_abstains(url: str) -> None:
-    sure = await run(sort(url, DECIDER, GENERATOR, min_probability=0))
+    sure = await run(sort(url, DECIDER, min_probability=0))
     assert sure.output in TEAMS, sure.error or sure.waiting_for
     (step,) = sure.steps
     assert (step.model, 1 / 3 < step.probability < 1) == (DECIDER, True)
