@@ -162,6 +162,8 @@ def llm(
     if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
     placeholders = placeholders_of(prompt, system)
+    if isinstance(model, list | tuple) and len(model) == 1:
+        model = model[0]
     if isinstance(model, str) and may_abstain(model):
         model = [model]
     listed = tuple(map(str, model)) if isinstance(model, list | tuple) else ()

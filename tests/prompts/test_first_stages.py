@@ -254,14 +254,15 @@ async def test_batch_warns_about_drift(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_spot_checks")
-@pytest.mark.parametrize("place", ["list", "vote", "child", "two models"])
+@pytest.mark.parametrize("place", ["list", "list of one", "vote", "child", "two models"])
 async def test_adding_a_stage_keeps_the_pilot(server: ModelServer, place: str) -> None:
     def pipeline(first: list[str], **options: Any) -> Step:
         others = [LARGE, "openai:other"] if place == "two models" else [LARGE]
         models = [*first, *others]
         if place == "vote" and first:
             return Step("sort", sort(server, None), vote=Vote([first, others]), **options)
-        step = Step("sort", sort(server, models if len(models) > 1 else LARGE), **options)
+        is_list = len(models) > 1 or place == "list of one"
+        step = Step("sort", sort(server, models if is_list else LARGE), **options)
 
         async def parent(ctx: StepContext) -> str:
             return await ctx.run(step, ctx.task)
