@@ -48,7 +48,9 @@ def sort(url: str, *names: str, output: Any = Team, **options: Any) -> Step:
     return Step("sort", prompt)
 
 
-async def test_first_stage_answers_or_abstains(url: str) -> None:
+async def test_first_stage_answers_or_abstains(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Granite gives the options less of its probability than a decision model does.
+    monkeypatch.setattr("agentraft_ray._providers.decisions._MIN_LABEL_MASS", 0.5)
     sure = await run(sort(url, DECIDER, min_probability=0))
     assert sure.output in TEAMS, sure.error or sure.waiting_for
     (step,) = sure.steps
