@@ -121,6 +121,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
             for display.
         input_tokens: The part of `tokens` that providers have reported as input.
         cached_tokens: The part of `input_tokens` that was read from a prompt cache.
+        prepaid: The part that a batch has already paid for in a provider's job, or None.
     """
 
     tokens: int = 0
@@ -130,6 +131,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     known_usd: int | float = 0
     input_tokens: int = 0
     cached_tokens: int = 0
+    prepaid: Cost | None = None
 
     @classmethod
     def of(cls, tokens: Any, usd: Any, seconds: Any = 0.0, known_usd: Any = 0) -> Cost:
@@ -165,9 +167,16 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         cost = Cost.of(self.tokens, self.usd, self.seconds, self.known_usd)
         input_tokens = max(0, min(operator.index(self.input_tokens), cost.tokens))
         cached_tokens = max(0, min(operator.index(self.cached_tokens), input_tokens))
-        return Cost(
-            cost.tokens, cost.usd, cost.seconds, cost.known_usd, input_tokens, cached_tokens
+        return msgspec.structs.replace(
+            cost, input_tokens=input_tokens, cached_tokens=cached_tokens, prepaid=self.prepaid
         )
+
+    @property
+    def live(self) -> Cost:
+        """The cost without its `prepaid` part."""
+        if self.prepaid is None:
+            return self
+        return msgspec.structs.replace(self, prepaid=None).less(self.prepaid)
 
     @property
     def usd_at_least(self) -> float:
@@ -183,10 +192,11 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         seconds = self.seconds + other.seconds
         inputs = self.input_tokens + other.input_tokens
         cached = self.cached_tokens + other.cached_tokens
+        prepaid = self.prepaid if other.prepaid is None else (self.prepaid or FREE) + other.prepaid
         if self.usd is None or other.usd is None:
             known_usd = self.usd_at_least + other.usd_at_least
-            return Cost(tokens, None, seconds, known_usd, inputs, cached)
-        return Cost(tokens, self.usd + other.usd, seconds, 0, inputs, cached)
+            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid)
+        return Cost(tokens, self.usd + other.usd, seconds, 0, inputs, cached, prepaid)
 
     def less(self, part: Cost) -> Cost:
         """Return this cost minus `part`."""
@@ -194,10 +204,13 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         seconds = self.seconds - part.seconds
         inputs = self.input_tokens - part.input_tokens
         cached = self.cached_tokens - part.cached_tokens
+        prepaid = self.prepaid
+        if part.prepaid is not None:
+            prepaid = None if prepaid == part.prepaid else (prepaid or FREE).less(part.prepaid)
         if self.usd is None or part.usd is None:
             known_usd = self.usd_at_least - part.usd_at_least
-            return Cost(tokens, None, seconds, known_usd, inputs, cached)
-        return Cost(tokens, self.usd - part.usd, seconds, 0, inputs, cached)
+            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid)
+        return Cost(tokens, self.usd - part.usd, seconds, 0, inputs, cached, prepaid)
 
     def view(self) -> CostView:
         """Return the cost in the form that results and reports use."""

@@ -180,6 +180,14 @@ def _execution_options(command: Command) -> Command:
                 "--max-failure-rate."
             ),
         ),
+        click.option(
+            "--provider-jobs/--no-provider-jobs",
+            default=None,
+            help=(
+                "Buy first replies in the batch jobs of OpenAI and Anthropic, at half the price "
+                "and within a day. Ctrl-C leaves the jobs running. The setting is stored."
+            ),
+        ),
         verifier_option,
         cluster_option,
         click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing."),
@@ -481,7 +489,8 @@ class _Job:
     ) -> _Summary:
         def on_plan(plan: BatchPlan) -> None:
             if self._line is not None:
-                self._printer.note(plan.summary)
+                for line in (plan.summary, *plan.jobs):
+                    self._printer.note(line)
 
         def progress(status: BatchStatus) -> None:
             if self._line is not None:
@@ -828,6 +837,8 @@ def _print_status(
     )
     if status.reason:
         printer.line(status.reason)
+    for job in status.jobs:
+        printer.line(f"Job {job}")
     for warning in status.warnings:
         printer.line(f"Warning: {warning}")
     if causes:
@@ -848,6 +859,8 @@ def _advice(status: BatchStatus, causes: Mapping[str, int]) -> Iterator[str]:
     store = store_suffix()
     if status.state in ("paused", "interrupted"):
         yield "To continue: repeat the command or the program that started the batch."
+    if status.jobs and status.state != "running":
+        yield "The jobs continue at their providers. The next run of the batch collects them."
     if status.failed and _has_failures(status):
         yield f"To see the failed rows: agentraft batch rows {name} --status failed{store}"
         yield f"To run them again: agentraft batch retry {name}{store}"

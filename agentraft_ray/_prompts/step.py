@@ -16,6 +16,7 @@ from agentraft_ray._prompts.escapes import check_escapes
 from agentraft_ray._prompts.inputs import with_decoded_media
 from agentraft_ray._prompts.models import StepModels, as_final_error
 from agentraft_ray._prompts.output import OutputFormat
+from agentraft_ray._prompts.prepaid import prepaid_first
 from agentraft_ray._prompts.retries import (
     Resampling,
     correction,
@@ -44,6 +45,7 @@ from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions
+from agentraft_ray._providers.prompt_request import PromptRequest, text_of
 from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
@@ -193,6 +195,11 @@ def llm(
         render=filled_in,
     )
 
+    async def first_request(ctx: StepContext) -> PromptRequest:
+        filled, parts = await filled_in(ctx)
+        sent = _paragraphs(filled, form.instructions)
+        return PromptRequest(sent, parts)
+
     async def step(ctx: StepContext) -> Any:
         host = ctx.host if isinstance(ctx.host, RunningStep) else None
         # A run that started before its step got a first stage has no voter.
@@ -204,19 +211,20 @@ def llm(
         grows = max_tokens is None
         sender = _sender(models.prepare, name, ctx.voters, purpose, grows=grows, votes=votes)
         filled, unhinted = await filled_in(ctx)
-        text = _text_of(unhinted)
+        text = text_of(unhinted)
         # The description of the output is no template.
         sent = _paragraphs(filled, form.instructions)
         read = partial(_data_in, form, filled + text, ctx)
         load_row = partial(row_texts, [filled, *unhinted], system, prompt)
         retry = await search.for_retry(ctx, declared, sent, text, read, load_row)
         parts = _followed_by(unhinted, correction_by_reviewers(ctx) if retry else correction(ctx))
-        text = _text_of(parts)
+        text = text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
+        ask = _bound(sender.ask, parts, retry)
+        if host is not None and host.has_prepaid:
+            ask = prepaid_first(ask, host, PromptRequest(sent, parts).digest(sender.config, ctx))
         with _untimed_model_waits(ctx):
-            reply = await ctx.call(
-                _bound(sender.ask, parts, retry), sent, text, name=name, kind="model"
-            )
+            reply = await ctx.call(ask, sent, text, name=name, kind="model")
         data = read(await load_row() if needs_row(reply) else (), reply)
         return data if output is str else _validated(data, declared, ctx)
 
@@ -248,6 +256,9 @@ def llm(
         check_voters=models.check_voters,
         check_names=partial(check_names, placeholders),
         engines=models.self_hosted.among,
+        config_of=models.config_of,
+        first_request=first_request,
+        has_max_tokens=max_tokens is not None,
         run=step,
         schema_shape=form.shape,
         schema_problem=form.schema_problem,
@@ -293,10 +304,6 @@ def _data_in(
 
 def _followed_by(parts: _Parts, hint: str | None) -> _Parts:
     return [*parts, f"\n\n{hint}"] if hint else parts
-
-
-def _text_of(parts: _Parts) -> str:
-    return "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
 
 
 class _Sender(NamedTuple):

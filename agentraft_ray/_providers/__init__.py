@@ -83,9 +83,11 @@ __all__ = [
     "complete",
     "find",
     "generate",
+    "learned_request",
     "output_limit",
     "ran_out_thinking",
     "secrets_of",
+    "send_once",
     "use_client",
     "without_secrets",
 ]
@@ -137,6 +139,21 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
     if reply.kind is FaultKind.TOO_LONG:
         return Completion("", stop=StopReason.TOO_LONG, detail=reply.message)
     raise AgentRaftError(f"{config.endpoint}: {reply.message}")
+
+
+async def send_once(config: ProviderConfig, system: str, user: Content) -> Completion | None:
+    """Send a request like `generate`, but without probes. Return None for an unreadable reply."""
+    send = partial(_send, timeout_s=config.limits.call_timeout_s)
+    reply = await use_client(config, lambda it: send(it, loop_connections(), config, system, user))
+    return reply if isinstance(reply, Completion) else None
+
+
+def learned_request(
+    config: ProviderConfig, system: str, user: Content
+) -> tuple[ModelTraits, str, Content]:
+    """Return the options and prompts of a request, in the form that its server last accepted."""
+    traits = _traits(loop_connections(), config)
+    return traits, *_prompts(traits, system, user)
 
 
 async def use_client(config: ProviderConfig, send: Callable[[Any], Awaitable[T]]) -> T:

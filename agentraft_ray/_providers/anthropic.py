@@ -13,7 +13,7 @@ from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["AnthropicClient", "open_client"]
+__all__ = ["AnthropicClient", "messages_request", "open_client"]
 
 _MARK = {"cache_control": {"type": "ephemeral"}}
 
@@ -40,16 +40,22 @@ class AnthropicClient(SdkClient):
         timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Messages request. The SDK's errors propagate."""
-        instructions = marked_blocks(system, traits.marks, _block, _MARK, is_system=True)
-        content = marked_blocks(user, traits.marks, _block, _MARK)
-        body = {
-            "model": config.model,
-            "max_tokens": config.output_token_limit(traits),
-            **({"system": instructions} if system else {}),
-            "messages": [{"role": "user", "content": content}],
-            **_options(config, traits),
-        }
-        return await self._post(body, config, timeout_s)
+        return await self._post(messages_request(config, traits, system, user), config, timeout_s)
+
+
+def messages_request(
+    config: ProviderConfig, traits: ModelTraits, system: str, user: Content
+) -> dict[str, Any]:
+    """Return the body of a Messages request, without the user's own options."""
+    instructions = marked_blocks(system, traits.marks, _block, _MARK, is_system=True)
+    content = marked_blocks(user, traits.marks, _block, _MARK)
+    return {
+        "model": config.model,
+        "max_tokens": config.output_token_limit(traits),
+        **({"system": instructions} if system else {}),
+        "messages": [{"role": "user", "content": content}],
+        **_options(config, traits),
+    }
 
 
 def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.registry import OPENAI_DECISIONS, PROVIDERS, VLLM
 from agentraft_ray._providers.responses import ModelUsage
+from agentraft_ray._providers.tiers import JOB_PRICE_SHARE, JOB_TIER
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._util.throttled_log import warn_once
@@ -33,6 +34,7 @@ __all__ = [
     "PriceTable",
     "checked_prices",
     "load_catalogue",
+    "own_price",
     "pipeline_prices",
     "usd_of",
     "warn_estimated",
@@ -79,7 +81,8 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     """Return the cost of a call in US dollars, or None if it is unknown.
 
     A charge that the provider has reported takes precedence. Otherwise the price comes from the
-    first of `tables` that lists the model, whatever the service tier, or is the list price.
+    first of `tables` that lists the model, whatever the service tier, or is the list price. On
+    `JOB_TIER`, a table's price is multiplied by `JOB_PRICE_SHARE`.
     """
     if usage.usd:  # A charge of zero does not override the user's price.
         return usage.usd
@@ -87,23 +90,15 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
         shares = [usd_of(_part_of(usage, part), *tables) for part in usage.parts]
         return None if None in shares else sum(filter(None, shares))
     models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
-    own = next(
-        (
-            table[key]
-            for table in tables
-            if table
-            for key in model_keys(usage.provider, models)
-            if key in table
-        ),
-        None,
-    )
+    own = own_price(usage.provider, models, *tables)
     if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
         return 0.0 if own is not None and not own.input + own.output else None
     if own is not None:
         searches = usage.web_searches + usage.file_searches
         if searches and own.search is None:
             return None
-        return searches * (own.search or 0) / 1000 + own.of(
+        share = JOB_PRICE_SHARE if usage.service_tier == JOB_TIER else 1.0
+        return searches * (own.search or 0) / 1000 + share * own.of(
             usage.input_tokens,
             usage.output_tokens,
             usage.cache_read_tokens,
@@ -112,6 +107,18 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     if usage.usd is not None:
         return usage.usd
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
+
+
+def own_price(provider: str, models: list[str], *tables: PriceTable) -> Price | None:
+    """Return the price of a model in the first table that lists one of its names, or None."""
+    found = (
+        table[key]
+        for table in tables
+        if table
+        for key in model_keys(provider, models)
+        if key in table
+    )
+    return next(found, None)
 
 
 def warn_unpriced(model: str, *, has_tokens: bool, provider: str = "") -> None:
@@ -168,6 +175,9 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         for name, value in (("service_tier", usage.service_tier), ("speed", usage.speed))
         if value and value.lower() not in _STANDARD_TIERS
     }
+    if context.get("service_tier") == JOB_TIER:
+        del context["service_tier"]
+        context["processing"] = JOB_TIER
     extras = [
         (unit, price, count)
         for unit, price, count in (
@@ -244,7 +254,7 @@ OWN_CALL = "custom"
 
 _CHARS_PER_TOKEN = 4  # an estimate for calls that do not report their token usage
 # UTF-8 bytes, for estimates before a call: 4 to 5 in English, about 3 in Chinese.
-_MIN_BYTES_PER_TOKEN = 3
+MIN_BYTES_PER_TOKEN = 3
 
 
 class Billing:
@@ -277,7 +287,7 @@ class Billing:
         tokens_out = self._max_tokens if max_tokens is None else max_tokens
         if self._provider != OWN_CALL:
             await load_catalogue()
-        tokens_in = len(prompt.encode("utf-8", "replace")) // _MIN_BYTES_PER_TOKEN + 1 + file_tokens
+        tokens_in = len(prompt.encode("utf-8", "replace")) // MIN_BYTES_PER_TOKEN + 1 + file_tokens
         return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:

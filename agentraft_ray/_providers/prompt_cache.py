@@ -26,8 +26,8 @@ __all__ = ["PromptMarks", "RecentStarts", "marked_blocks", "mentions_caching", "
 
 _Part = str | Attachment
 
-_MIN_REQUESTS = 2
-_MIN_CHARS = 2_000  # No provider caches fewer than 512 tokens. A file counts as this many.
+MIN_REQUESTS = 2
+MIN_CHARS = 2_000  # No provider caches fewer than 512 tokens. A file counts as this many.
 _MAX_MARKS = 4  # The limit of every provider.
 _MAX_WAIT_S = 5.0  # An entry can be read once the provider has begun its reply.
 _PERIOD_S = 150.0  # Two periods are remembered, and the shortest cache lasts five minutes.
@@ -83,7 +83,7 @@ class RecentStarts:
 
     def is_repeated(self, key: int) -> bool:
         """Return whether enough requests have had a start to justify a write."""
-        return self._current.requests[key] + self._previous.requests[key] >= _MIN_REQUESTS
+        return self._current.requests[key] + self._previous.requests[key] >= MIN_REQUESTS
 
     def writes_among(self, keys: Sequence[int]) -> dict[int, _Write]:
         """Return the writes of these starts that have not failed, by their index in `keys`."""
@@ -129,7 +129,7 @@ class PromptMarks:
 
     async def choose(self, max_wait_s: float) -> tuple[CacheMark, ...]:
         """Return the marks, after a short wait for any request that is writing their start."""
-        if sum(map(_length, self._parts)) < _MIN_CHARS:
+        if sum(map(_length, self._parts)) < MIN_CHARS:
             return ()
         self._hash_starts()
         deadline = time.monotonic() + min(max_wait_s, _MAX_WAIT_S)
@@ -141,7 +141,7 @@ class PromptMarks:
         # A start is repeated at least as often as any longer one.
         shared = bisect.bisect(self._keys, False, key=lambda it: not self._recent.is_repeated(it))
         cached_chars = self._chars[max(writes)] if writes else 0
-        if shared and self._chars[shared - 1] - cached_chars >= _MIN_CHARS:
+        if shared and self._chars[shared - 1] - cached_chars >= MIN_CHARS:
             writes[shared - 1] = self._write = _Write(time.monotonic())
         period.requests.update(self._keys)
         self._counted_in = period
@@ -156,7 +156,7 @@ class PromptMarks:
         for number, part in enumerate(self._parts):
             if isinstance(part, Attachment):
                 pieces: Sequence[str | bytes] = [part.data]
-                lengths.append(_MIN_CHARS)
+                lengths.append(MIN_CHARS)
             else:
                 pieces = _PIECE.findall(part) if part.strip() else []
                 lengths += map(len, pieces)
@@ -189,7 +189,7 @@ def _parts_of(system: str, user: str | Sequence[_Part]) -> list[_Part]:
 
 def _length(part: _Part) -> int:
     if isinstance(part, Attachment):
-        return _MIN_CHARS
+        return MIN_CHARS
     return 0 if part.isspace() else len(part)
 
 

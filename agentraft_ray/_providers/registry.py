@@ -82,6 +82,7 @@ class Provider:
         marked_models: A pattern of the names of the models that accept marks for the prompt cache,
             or "" if no model does.
         file_limits: The limits on the files of a request. Where models differ, the higher limits.
+        jobs: The module in this package whose `Jobs` is the `JobApi`, or "" without batch jobs.
     """
 
     module: str
@@ -100,6 +101,7 @@ class Provider:
     compatible_traits: _Traits = ()
     marked_models: str = ""
     file_limits: FileLimits = _USUAL_FILE_LIMITS
+    jobs: str = ""
 
     @property
     def host(self) -> str:
@@ -239,6 +241,7 @@ PROVIDERS: dict[str, Provider] = {
         compatible_traits=_COMPATIBLE_TRAITS,
         # Earlier models cache without marks. Azure calls GPT-3.5 "gpt-35".
         marked_models=r"(?:^|/)gpt-(?:5\.(?:[6-9]|\d\d)|[6-9]|1\d)",
+        jobs="openai_jobs",
     ),
     "anthropic": Provider(
         module="anthropic",
@@ -253,6 +256,7 @@ PROVIDERS: dict[str, Provider] = {
         traits=_ANTHROPIC_TRAITS,
         marked_models="claude",
         file_limits=FileLimits(24_000_000, pages=600, images=600),
+        jobs="anthropic_jobs",
     ),
     "gemini": Provider(
         module="gemini",
@@ -283,7 +287,7 @@ DECISION_PROVIDERS: dict[str, Provider] = {
         url="https://api.typesafe.ai/v1",
         default_model="",
     ),
-    OPENAI_DECISIONS: replace(PROVIDERS["openai"], module="decisions", api="decisions"),
+    OPENAI_DECISIONS: replace(PROVIDERS["openai"], module="decisions", api="decisions", jobs=""),
 }
 """The APIs of models that answer typed questions with probabilities, and write no text."""
 

@@ -70,6 +70,10 @@ class SdkClient:
         content: bytes = await self._sdk.post(path, body=body, cast_to=bytes, options=options)
         return content
 
+    def sdk(self) -> Any:
+        """Return the SDK's client, for the provider's other APIs."""
+        return self._sdk.with_options(default_headers=self._headers) if self._headers else self._sdk
+
     async def close(self) -> None:
         """Close the SDK's connections."""
         await self._sdk.close()

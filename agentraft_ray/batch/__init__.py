@@ -2,6 +2,7 @@
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
 from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
 from agentraft_ray.batch._results import (
@@ -25,6 +26,7 @@ __all__ = [
     "BatchState",
     "BatchStatus",
     "PauseKind",
+    "ProviderJob",
     "Risk",
     "RowFilter",
     "RowOutcome",

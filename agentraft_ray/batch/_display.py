@@ -32,6 +32,9 @@ def progress_text(status: BatchStatus) -> str:
         f"{number:,} {name}" for name in ("failed", "waiting") if (number := getattr(status, name))
     ]
     parts.append(cost_text(status.cost))
+    if status.jobs:
+        oldest = duration_text(status.jobs[0].age_s)
+        parts.append(f"open jobs: {len(status.jobs):,} (since {oldest})")
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
         if status.bottleneck is not None:

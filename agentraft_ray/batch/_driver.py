@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow
+from agentraft_ray.batch._jobs.stage import JobStage
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
@@ -43,6 +44,7 @@ from agentraft_ray.batch._outcomes import (
 from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._revisions import registered
+from agentraft_ray.batch._row_task import RowTask
 from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
@@ -91,13 +93,6 @@ _Chunks = AsyncIterator[list[InputRow]]
 def rows_per_block(max_concurrency: int) -> int:
     """Return the number of rows that one call of `process` keeps queued or running."""
     return max(CHUNK_ROWS, _BLOCK_FACTOR * max_concurrency)
-
-
-class _RowTask(NamedTuple):
-    """A row that a driver can run, with its task unless only the log has it."""
-
-    entry: Entry
-    task: TaskRecord | None = None
 
 
 @dataclass(slots=True)
@@ -176,7 +171,7 @@ class BatchDriver:
         """Continue exactly the given rows, which have runs."""
 
         async def run() -> None:
-            await self._start(list(map(_RowTask, entries)))
+            await self._start(list(map(RowTask, entries)))
             await self._drain()
 
         await self._supervised(run())
@@ -191,11 +186,11 @@ class BatchDriver:
         rows: list[tuple[InputRow, int]] = []
 
         async def run() -> None:
-            block: list[_RowTask] = []
+            block: list[RowTask] = []
             async for pairs in self._register(chunks):
                 rows.extend((row, entry.position) for row, entry in pairs)
                 block += [
-                    _RowTask(entry, row.task)
+                    RowTask(entry, row.task)
                     for row, entry in pairs
                     if entry.status not in FINISHED and _is_input_of(row, entry)
                 ]
@@ -213,21 +208,17 @@ class BatchDriver:
         return rows
 
     async def _run(self, chunks: _Chunks, input_id: str) -> None:
-        await self._start_unfinished(is_first=True)
-        if self._head.pause is None:
-            async for pairs in self._register(chunks):
-                block = [
-                    _RowTask(entry, row.task)
-                    for row, entry in pairs
-                    if entry.status in ("pending", "running")
-                    and not (entry.log_index or entry.generation or entry.redo)
-                    and _is_input_of(row, entry)
-                ]
+        uses_jobs = self._head.settings.provider_jobs or bool(self._head.jobs)
+        await self._start_unfinished(is_first=True, with_pending=not uses_jobs)
+        blocks = self._new_rows(chunks, input_id)
+        if uses_jobs:
+            stage = JobStage(self._coordinator, self._table, self._version, self._start)
+            await stage.run(blocks, self._drain)
+            self._head = await self._table.head()
+        elif self._head.pause is None:
+            async for block in blocks:
                 if not await self._start(block):
                     break
-            else:
-                if input_id:
-                    await self._table.change_head(lambda head: head.mark_read(input_id))
         await self._drain()
         # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
         # and retries that arrived meanwhile.
@@ -282,7 +273,7 @@ class BatchDriver:
             count = min(CHUNK_ROWS, max(1, self._decided.qsize()))
             entries = await self._table.entries([await self._decided.get() for _ in range(count)])
             if self._head.pause is None:
-                await self._start([_RowTask(e) for e in entries if e.status in _ACTIVE], slots)
+                await self._start([RowTask(e) for e in entries if e.status in _ACTIVE], slots)
             for _ in range(count):
                 self._decided.task_done()
 
@@ -308,19 +299,32 @@ class BatchDriver:
             entries = await self._table.transact(partial(_register, rows))
             yield list(zip(rows, entries, strict=True))
 
-    async def _start_unfinished(self, *, is_first: bool) -> None:
+    async def _new_rows(self, chunks: _Chunks, input_id: str) -> AsyncIterator[list[RowTask]]:
+        """Yield the rows of the input that need a first run, and then mark the input as read."""
+        async for pairs in self._register(chunks):
+            yield [
+                RowTask(entry, row.task)
+                for row, entry in pairs
+                if entry.status in ("pending", "running")
+                and not (entry.log_index or entry.generation or entry.redo)
+                and _is_input_of(row, entry)
+            ]
+        if input_id:
+            await self._table.change_head(lambda head: head.mark_read(input_id))
+
+    async def _start_unfinished(self, *, is_first: bool, with_pending: bool = True) -> None:
         """Start the rows that can continue without being read from the input again.
 
         Only the first pass retries rows that were waiting for an operator to fix an error.
         """
         # Pending rows come last, because they may be unable to start until the other rows end.
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
-        for statuses in passes:
+        for statuses in passes if with_pending else passes[:1]:
             async for entries in self._table.scan(statuses):
                 found = await self._continuable(entries, is_first=is_first)
                 if self._head.pause is not None:
                     return
-                await self._start(list(map(_RowTask, found)))
+                await self._start(list(map(RowTask, found)))
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [
@@ -389,7 +393,7 @@ class BatchDriver:
 
     # --- starting rows ---
 
-    async def _start(self, block: Sequence[_RowTask], slots: RowSlots | None = None) -> bool:
+    async def _start(self, block: Sequence[RowTask], slots: RowSlots | None = None) -> bool:
         """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
         slots = slots or self._slots
         is_complete = True
@@ -479,7 +483,8 @@ class BatchDriver:
             is_stopped = self._starts[position].cancelled()
             # A row with other content may have taken this row's id.
             is_replaced = work is not None and work.entry.content != entry.content
-            if is_stopped or is_replaced or (entry.is_gone and not entry.has_run):
+            is_ordered = entry.status == "pending" and bool(head.awaited_by(entry))
+            if is_stopped or is_replaced or is_ordered or (entry.is_gone and not entry.has_run):
                 answers[position] = None
                 continue
             if work is None or entry.status != "pending":

@@ -306,7 +306,7 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         output=None,
         needs_decision=False,
         log_index=0,
-        earlier=(last.cost, last.charged, last.attempts),
+        earlier=(last.cost - last.prepaid, last.charged - last.prepaid, last.attempts),
         earlier_extra=last.extra,
         grades=None,
         steps={},

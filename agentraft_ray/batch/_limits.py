@@ -30,6 +30,7 @@ from agentraft_ray.taxonomy import Cost
 
 __all__ = [
     "admit",
+    "check_canary",
     "is_failing",
     "note_end",
     "pause",
@@ -59,18 +60,21 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
         old = await stored.read()
         head = await table.head()
         settings = head.settings
-        charged = Cost(head.charged.tokens, head.charged.usd_at_least)
-        if not head.has_budget:
+        live = head.charged - head.prepaid
+        charged = Cost(live.tokens, live.usd_at_least)
+        prepaid = Cost(head.prepaid.tokens, head.prepaid.usd_at_least)
+        # The account also tells the owners of runs to look for prepaid replies.
+        if not head.has_budget and head.prepaid == NOTHING:
             if old is None:
                 return
             await stored.delete()
             continue
         reserve = (settings.reserve.tokens, settings.reserve.usd_at_least, 0.0)
         limits = BudgetSpec(tokens=settings.budget_tokens, usd=settings.budget_usd, reserve=reserve)
-        new = Account(head.uid, limits, charged, is_batch=True)
+        new = Account(head.uid, limits, charged, is_batch=True, prepaid=prepaid)
         if old is not None and old.uid == head.uid:
             spent = larger(old.spent, charged) if reconciles else old.spent
-            new = replace(old, limits=limits, spent=spent)
+            new = replace(old, limits=limits, spent=spent, prepaid=prepaid)
         if new == old or await stored.write(new):
             return
 
@@ -108,7 +112,7 @@ def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "pa
     """Return a pending row's entry marked as running, or the reason why it cannot start."""
     settings = head.settings
     running = head.counts["running"]
-    _check_canary(head)
+    check_canary(head)
     if head.pause is not None:
         return "paused"
     if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
@@ -120,7 +124,7 @@ def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "pa
         if running and spare < 0:
             return "wait"
         head.tolerate("claims", spare)
-        if covered < (0 if entry.has_run else 1):
+        if covered < (0 if entry.has_run or entry.replies else 1):
             pause(head, "budget", _budget_reason(head, head.largest))
             return "paused"
     if head.canary_started is not None and settings.canary:
@@ -197,7 +201,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
             f"The cost of the row at position {new.position} is unknown. {UNPRICED}.",
         )
     elif head.is_canary:
-        _check_canary(head)
+        check_canary(head)
     elif turn is not None and (excess := _excess(head, turn, mark)):
         pause(head, "failure_rate", f"{excess}. {_advice(head)}", head.last_failure)
 
@@ -259,7 +263,8 @@ def is_failing(head: Head) -> bool:
     return len(ended) - ended.count(Mark.PASSED) > rate * _MIN_RECENT
 
 
-def _check_canary(head: Head) -> None:
+def check_canary(head: Head) -> None:
+    """Once the rows of the canary have ended, end the canary or pause the batch."""
     size = head.settings.canary
     if (
         head.canary_started is None

@@ -135,7 +135,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     totals = outcome.result.totals
     waits = outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
-    inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
+    inherited_cost, inherited_charge = (Amount.of(part.live) for part in totals.inherited)
     cause = wait_cause(waits) if waits else _result_cause(result)
     if totals.objections:
         wrong = objection_cause(totals.objections[-1])
@@ -148,8 +148,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         started_at=0,
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
-        cost=cost + (Amount.of(totals.cost) - inherited_cost),
-        charged=charged + (Amount.of(totals.charged) - inherited_charge),
+        cost=cost + entry.prepaid + (Amount.of(totals.cost.live) - inherited_cost),
+        charged=charged + entry.prepaid + (Amount.of(totals.charged.live) - inherited_charge),
         effects=tuple(
             StoredEffect(
                 effect.name,

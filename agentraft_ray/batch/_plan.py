@@ -82,6 +82,8 @@ class BatchPlan:
             in a retry or fork, and the new, edited and removed rows of a file that was not passed.
         dropped_columns: The columns that are no longer read, and that kept results may have used.
         skipped: The files of the input that were not read.
+        jobs: With `provider_jobs`, sentences that say which requests go into jobs, and why the
+            others do not.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
     """
 
@@ -115,6 +117,7 @@ class BatchPlan:
     ignored: int = 0
     dropped_columns: tuple[str, ...] = ()
     skipped: tuple[str, ...] = ()
+    jobs: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
@@ -214,7 +217,9 @@ class BatchPlan:
             names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
             rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]
             rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
-        return "\n".join([self.summary, *self.warnings(), *rows, *_stop_texts(self.stops)])
+        return "\n".join(
+            [self.summary, *self.jobs, *self.warnings(), *rows, *_stop_texts(self.stops)]
+        )
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         """Show the plan in a notebook as it is printed."""

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from agentraft_ray._util.display import cost_text, html_facts
 from agentraft_ray._values.codec import output_as_json
+from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.checkpoint._batches.statuses import (
     ROW_OUTCOMES,
     ROW_STATUSES,
@@ -123,6 +124,7 @@ class BatchStatus:
         reason: Why the batch is paused, interrupted or waiting for a node, or "".
         redacted_reason: The reason without the last failure, which may quote a row.
         warnings: Findings that do not stop the batch, such as the drift of a first stage.
+        jobs: The providers' jobs that the batch has not finished collecting, oldest first.
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.
@@ -154,6 +156,7 @@ class BatchStatus:
             limit is still growing. "overload": calls were refused or timed out. "latency": more
             rows only made each row slower. "input": rows are not read and started fast enough.
             "resources": no node has room for a step or model, which `reason` names.
+            "provider_jobs": the rows wait for `jobs`.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
         updated_at: When it last changed or was running, in seconds since the epoch.
@@ -168,6 +171,7 @@ class BatchStatus:
     reason: str
     redacted_reason: str = ""
     warnings: tuple[str, ...] = ()
+    jobs: tuple[ProviderJob, ...] = ()
     total: int | None
     done: int
     pending: int
@@ -211,6 +215,7 @@ class BatchStatus:
                 ("state", self.state),
                 ("reason", self.reason),
                 *(("warning", warning) for warning in self.warnings),
+                *(("job", str(job)) for job in self.jobs),
                 ("rows ended", ended),
                 *counts,
                 ("cost", cost_text(self.cost)),

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import GONE, as_withdrawn
+from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
 __all__ = [
@@ -43,6 +44,9 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
             label=row.label if old is None else old.label,
             rank=None if old is None else old.rank,
         )
+        if old is not None and (old.replies or old.prepaid != NOTHING):
+            paid = old.prepaid
+            entry = replace(entry, replies=old.replies, prepaid=paid, cost=paid, charged=paid)
         return placed(entry, row)
     if old.correction is not None and old.correction.task is not None:
         return old

@@ -268,6 +268,7 @@ class Coordinator(DecisionVerbs):
         max_concurrency: int | None = None,
         max_failure_rate: float | None = None,
         canary: int | None = None,
+        provider_jobs: bool | None = None,
     ) -> Batch:
         """Return a named, durable batch that runs the pipeline once for each row.
 
@@ -300,6 +301,9 @@ class Coordinator(DecisionVerbs):
                 all of 60 rows are failed, rejected or undecided. 1 disables both checks.
             canary: The number of rows that must end within `max_failure_rate` before others start.
                 Each new version of the pipeline has its own canary.
+            provider_jobs: Whether to buy the first replies of `llm` templates in the batch jobs of
+                OpenAI and Anthropic, which cost half and take up to a day. It needs a durable
+                store. False cancels open jobs. `Batch.process` and `map_dataset` stay live.
 
         Raises:
             InvalidConfig: The name or a setting is invalid.
@@ -320,6 +324,7 @@ class Coordinator(DecisionVerbs):
             max_concurrency=max_concurrency,
             max_failure_rate=max_failure_rate,
             canary=canary,
+            provider_jobs=provider_jobs,
         )
         return Batch(
             AsyncBatch(self.client, name, coordinator=self, source=rows, settings=settings),

@@ -36,6 +36,7 @@ class Charge(NamedTuple):
     output_tokens: int
     cache_read_tokens: int
     cache_write_tokens: int
+    is_in_job: bool = False
 
 
 class _Start(NamedTuple):
@@ -51,7 +52,7 @@ class Bill:
     """The usage that a provider would report and charge. Pass it as `ModelServer(bill=)`.
 
     A token is four characters. Every OpenAI model follows the rules of the newest ones. Entries
-    of the cache never expire.
+    of the cache never expire. A request in a batch job costs half.
 
     Attributes:
         hit_rate: The probability that a request finds the entries that the cache has for it.
@@ -75,7 +76,7 @@ class Bill:
         read = max((start.tokens for start in readable if start.digest in self._cache), default=0)
         written = marks[-1].tokens - read if marks else 0
         tokens = (starts[-1].tokens, reply.tokens[1])
-        self.charges.append(Charge(request.model, *tokens, read, written))
+        self.charges.append(Charge(request.model, *tokens, read, written, bool(request.job)))
         return replace(reply, tokens=tokens, tokens_cached=read, tokens_cache_write=written)
 
     def store(self, request: ProviderRequest) -> None:
@@ -84,7 +85,13 @@ class Bill:
 
     def usd(self, prices: Mapping[str, Price]) -> float:
         """Return the total in US dollars, at the prices of the models by their bare names."""
-        return sum(prices[model].of(*tokens) for model, *tokens in self.charges)
+        return sum(_usd(charge, prices[charge.model]) for charge in self.charges)
+
+
+def _usd(charge: Charge, price: Price) -> float:
+    cache = charge.cache_read_tokens, charge.cache_write_tokens
+    usd = price.of(charge.input_tokens, charge.output_tokens, *cache)
+    return usd / 2 if charge.is_in_job else usd
 
 
 def _marks(request: ProviderRequest, starts: list[_Start]) -> list[_Start]:

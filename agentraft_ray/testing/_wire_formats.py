@@ -18,7 +18,7 @@ from agentraft_ray._providers.registry import OPENAI_DECISIONS, SYSTEM_ONE
 from agentraft_ray.testing import _wire_decisions as decisions
 from agentraft_ray.testing import _wire_streams as streams
 
-__all__ = ["ProviderRequest", "Reply", "WireFormat", "parse_request"]
+__all__ = ["ProviderRequest", "Reply", "WireFormat", "error_body", "parse_request"]
 
 
 @dataclass(frozen=True)
@@ -37,6 +37,7 @@ class ProviderRequest:
         headers: The HTTP headers, with lowercase names.
         is_streamed: Whether the client requested a stream.
         path: The path of the URL, with its query.
+        job: The id of the batch job that has the request, or "" for a live request.
     """
 
     provider: str
@@ -48,6 +49,7 @@ class ProviderRequest:
     headers: dict[str, str]
     is_streamed: bool = False
     path: str = ""
+    job: str = ""
 
 
 @dataclass(frozen=True)
@@ -150,6 +152,11 @@ def parse_request(
                 wire.parse(found, headers, body), is_streamed=bool(is_streamed), path=target
             )
     return None
+
+
+def error_body(provider: str, reply: Reply) -> dict[str, Any]:
+    """Return the body of an error of OpenAI or Anthropic."""
+    return (_anthropic_failure if provider == "anthropic" else _openai_failure)(reply)[1]
 
 
 def _streamed(stream: streams.StreamFormat, reply: Reply, body: dict[str, Any]) -> bytes:

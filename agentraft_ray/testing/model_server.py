@@ -22,9 +22,11 @@ from typing import Self
 import click
 
 from agentraft_ray.testing._bill import Bill, Charge
+from agentraft_ray.testing._job_queue import JobQueue
 from agentraft_ray.testing._wire_formats import ProviderRequest, Reply, parse_request
+from agentraft_ray.testing._wire_jobs import serve_jobs
 
-__all__ = ["PASS", "Bill", "Charge", "ModelServer", "ProviderRequest", "Reply"]
+__all__ = ["PASS", "Bill", "Charge", "JobQueue", "ModelServer", "ProviderRequest", "Reply"]
 
 PASS = {
     "verdict": "PASS",
@@ -49,6 +51,7 @@ class ModelServer:
         tls: The TLS context for serving HTTPS, or None for HTTP.
         bill: Replaces the input tokens of each successful reply with the usage that a provider
             would report, including the reads and writes of its prompt cache.
+        jobs: The batch jobs of OpenAI and Anthropic, whose requests `script` answers too.
     """
 
     script: Script = lambda request: Reply(verdict=PASS)
@@ -58,6 +61,7 @@ class ModelServer:
     record_requests: bool = True
     tls: ssl.SSLContext | None = None
     bill: Bill | None = None
+    jobs: JobQueue = field(default_factory=JobQueue)
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -71,11 +75,13 @@ class ModelServer:
         )
         scheme = "https" if self.tls else "http"
         self.address = f"{scheme}://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        self.jobs.connect(self.address, self._answer)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         assert self._server is not None
         self._server.close()
+        await self.jobs.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -114,13 +120,24 @@ class ModelServer:
             if name
         }
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-        path = first.split(" ")[1]
+        method, path, _ = first.split(" ")
+        if (response := serve_jobs(self.jobs, method, path, headers, body)) is not None:
+            await _send(writer, *response)
+            return response.cut_after is None
         parsed = parse_request(path, headers, body)
         if parsed is None:
             error = b'{"error": {"message": "no such path"}}'
             await _send(writer, 404, {"content-type": "application/json"}, error)
             return True
         wire, request = parsed
+        reply = await self._answer(request)
+        status, more, data = wire.respond(reply, request)
+        # boto3 notices that a stream was cut only if it is chunked.
+        is_chunked = request.is_streamed and reply.cut_after is not None
+        await _send(writer, status, more, data, reply.cut_after, is_chunked=is_chunked)
+        return reply.cut_after is None
+
+    async def _answer(self, request: ProviderRequest) -> Reply:
         if self.record_requests:
             self.requests.append(request)
         answer = self.script(request)
@@ -128,15 +145,11 @@ class ModelServer:
         bill = self.bill if reply.status == HTTPStatus.OK else None
         if bill is not None:
             reply = bill.charge(request, reply)
-        if reply.delay_s:
+        if reply.delay_s and not request.job:
             await asyncio.sleep(reply.delay_s)
         if bill is not None:
             bill.store(request)
-        status, more, data = wire.respond(reply, request)
-        # boto3 notices that a stream was cut only if it is chunked.
-        is_chunked = request.is_streamed and reply.cut_after is not None
-        await _send(writer, status, more, data, reply.cut_after, is_chunked=is_chunked)
-        return reply.cut_after is None
+        return reply
 
 
 async def _send(

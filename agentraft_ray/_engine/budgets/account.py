@@ -42,6 +42,7 @@ class Account(msgspec.Struct):
         uid: The identity of the batch or run, which differs if its name is reused.
         owners: The work in progress of each owner that charges the account.
         steps: The number of measured attempts of each step, and their largest cost.
+        prepaid: The `Head.prepaid` of a batch, which `spent` omits.
     """
 
     uid: str
@@ -50,10 +51,16 @@ class Account(msgspec.Struct):
     owners: dict[str, Holds] = {}
     steps: dict[str, tuple[int, Cost]] = {}
     is_batch: bool = False
+    prepaid: Cost = FREE
+
+    @property
+    def used(self) -> Cost:
+        """The amount that counts against the limits."""
+        return self.spent + self.prepaid
 
     def _exhausted(self, needed: Cost) -> tuple[str, float] | None:
         rule = budget.batch_shortfall if self.is_batch else budget.shortfall
-        return rule(self.limits, self.spent, needed)
+        return rule(self.limits, self.used, needed)
 
     def measure(self, step: str, cost: Cost) -> None:
         """Note the cost of an attempt that has ended."""
@@ -68,7 +75,7 @@ class Account(msgspec.Struct):
             return "start"
         now = time.time()
         held = sum((holds.calls for holds in self.owners.values() if holds.until > now), FREE)
-        is_full = held != FREE and budget.shortfall(self.limits, self.spent + held, quote.most)
+        is_full = held != FREE and budget.shortfall(self.limits, self.used + held, quote.most)
         return "wait" if is_full else "start"
 
     def decide_attempt(self, step: str) -> Decision:
@@ -86,7 +93,7 @@ class Account(msgspec.Struct):
         for name, count in running.items():
             each = larger(reserve, self.steps.get(name, (0, FREE))[1])
             needed += Cost(count * each.tokens, count * each.usd_at_least)
-        return "wait" if budget.shortfall(self.limits, self.spent, needed) else "start"
+        return "wait" if budget.shortfall(self.limits, self.used, needed) else "start"
 
 
 def larger(one: Cost, other: Cost) -> Cost:
@@ -95,7 +102,7 @@ def larger(one: Cost, other: Cost) -> Cost:
 
 
 def batch_account(logs: RunLogs, batch: str) -> StoredValue[Account]:
-    """Return a batch's account in the store. It exists only while the batch has a budget."""
+    """Return a batch's account in the store. It exists only with a budget or prepaid replies."""
     return StoredValue(logs, BATCH_BUDGET_PREFIX + batch, "account", Account)
 
 

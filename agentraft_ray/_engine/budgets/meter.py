@@ -67,6 +67,7 @@ class AccountMeter:
 
     Attributes:
         balance: The limits and the spending at the last read, or None if there is no budget.
+        has_prepaid: Whether the account's batch had ordered any replies at the last read.
         verdicts: The verdicts that hold permits, oldest first.
         writer: The task that sends the pending charges and requests.
     """
@@ -94,6 +95,7 @@ class AccountMeter:
         self._has_news = asyncio.Event()
         self._owners_checked_at = 0.0
         self.balance: tuple[BudgetSpec, Cost] | None = None
+        self.has_prepaid = False
         self.writer: asyncio.Task[None] | None = None
 
     @property
@@ -258,7 +260,7 @@ class AccountMeter:
                 own = account.owners.setdefault(self._owner(), Holds())
                 if own.write != holds.write and (cost != FREE or measured):
                     own.write = holds.write
-                    account.spent = account.spent + cost
+                    account.spent = account.spent + (cost.live if account.is_batch else cost)
                     for step, used in measured:
                         account.measure(step, used)
             if opening is not None and (opening.is_due or account is None):
@@ -277,7 +279,8 @@ class AccountMeter:
             ):
                 await asyncio.sleep(random.uniform(0, _MAX_BACKOFF_S))  # noqa: S311 - jitter
                 continue
-            self.balance = (account.limits, account.spent)
+            self.balance = (account.limits, account.used)
+            self.has_prepaid = account.prepaid != FREE
             return decisions
 
     async def _open(self, old: Account | None, opening: _Opening, write: bytes) -> Account:
@@ -347,4 +350,7 @@ def _increase(old: Cost, new: Cost) -> Cost:
     tokens = new.tokens - old.tokens
     usd = new.usd_at_least - old.usd_at_least
     is_unknown = new.usd is None and (old.usd is not None or (tokens > 0 and not usd))
-    return Cost(tokens, None, 0.0, usd) if is_unknown else Cost(tokens, usd)
+    prepaid = new.less(old).prepaid
+    if is_unknown:
+        return Cost(tokens, None, 0.0, usd, prepaid=prepaid)
+    return Cost(tokens, usd, prepaid=prepaid)

@@ -28,6 +28,7 @@ from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.observers import Mirror
+from agentraft_ray._engine.prepaid import with_prepaid_reply
 from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler, StoreWork
 from agentraft_ray._protocol.budget import within_batch
@@ -295,6 +296,8 @@ class RunManager(Generic[P]):
         meter = self.accounts.batch(run.batch)
         try:
             decision = await meter.start(run, command)
+            if meter.has_prepaid and isinstance(command, RunStep):
+                command = await with_prepaid_reply(self.logs, run.state, command)
             if run.is_gone or not run.machine.waits_for(command.call):
                 return
             if isinstance(command, Verify):  # A free verifier runs even without any budget left.

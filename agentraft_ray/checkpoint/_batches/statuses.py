@@ -14,6 +14,7 @@ Bottleneck = Literal[
     "canary",
     "budget",
     "resources",
+    "provider_jobs",
 ]
 """The reason why a batch does not run more rows at once. See `BatchStatus.bottleneck`."""
 

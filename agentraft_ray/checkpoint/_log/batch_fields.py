@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
+from agentraft_ray._protocol.messages import PrepaidReply
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL
 from agentraft_ray.errors import LogCorrupted
@@ -18,6 +19,7 @@ class _Head(msgspec.Struct):
 
 class _Row(msgspec.Struct):
     left_as: str | None = None
+    replies: tuple[PrepaidReply, ...] = ()
 
 
 class BatchFields:
@@ -64,6 +66,11 @@ class BatchFields:
         """Return True if a row has an `Entry.left_as`, or no longer exists."""
         row = (await self.rows_by_key([key])).get(key)
         return row is None or msgspec.msgpack.decode(row, type=_Row).left_as is not None
+
+    async def replies(self, key: str) -> tuple[PrepaidReply, ...]:
+        """Return the `Entry.replies` of a row, or () if it no longer exists."""
+        row = (await self.rows_by_key([key])).get(key)
+        return () if row is None else msgspec.msgpack.decode(row, type=_Row).replies
 
     async def rows(self, positions: Sequence[int]) -> dict[str, bytes]:
         """Return encoded rows by field, or raise `LogCorrupted` if a row was removed."""

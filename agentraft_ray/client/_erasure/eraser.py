@@ -20,6 +20,7 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._erasure.scope import ErasureScope, ErasureTarget, RunGraph, evaluation_of
+from agentraft_ray.client._provider_jobs import copies_in_jobs, discard_jobs
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -122,6 +123,8 @@ async def _check_batches(logs: RunLogs, graph: RunGraph, scope: ErasureScope) ->
                     f"Batch {name!r} must not be running during an erasure. Stop it with "
                     f"`agentraft batch pause {name}`, and erase again."
                 )
+            if name not in scope.batches:
+                scope.remaining.update(copies_in_jobs(name, head))
             scope.remaining |= {f"The input {url} of batch {name}." for url in head.inputs}
 
 
@@ -165,6 +168,9 @@ async def _erase_batches(logs: RunLogs, scope: ErasureScope) -> None:
     # A new batch of the same name would have another salt, and would run the erased rows again.
     for name in {*scope.batches, *scope.rows()}:
         await BatchTable(logs, name).retire_name()
+    for name in scope.batches:
+        with contextlib.suppress(BatchNotFound):
+            scope.remaining.update(await discard_jobs(await BatchTable(logs, name).head()))
     for name in scope.batches | scope.jobs:
         await BatchTable(logs, name).delete()
     for name, keys in scope.rows().items():

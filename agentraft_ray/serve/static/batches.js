@@ -175,6 +175,7 @@ class BatchPage {
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
       batch.bottleneck === "resources" && h("p", { class: "notice", role: "status" }, batch.reason),
       batch.warnings.map((warning) => h("p", { class: "notice", role: "status" }, warning)),
+      batch.jobs.map((job) => h("p", { class: "notice job", role: "status" }, `Job ${job.id ?? "without an id"} of ${job.model} is ${job.state}: ${count(job.rows, "row")}, submitted ${duration(job.age_s)} ago.`)),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),
         "To continue, repeat the command or the program that started the batch.")));
     keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {

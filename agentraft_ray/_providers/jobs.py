@@ -1,0 +1,145 @@
+"""The interface of the providers' batch jobs, which answer many requests within a day.
+
+A job has a *token* of our choice, with which the id of each of its lines starts. The token
+identifies a job whose id was lost in a crash.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+
+from agentraft_ray._providers import use_client
+from agentraft_ray._providers.attachments import Content
+from agentraft_ray._providers.base import Completion, ProviderConfig
+from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.prices import PriceTable, usd_of
+from agentraft_ray._providers.registry import PROVIDERS
+from agentraft_ray._providers.responses import ModelUsage
+from agentraft_ray._providers.tiers import JOB_TIER
+from agentraft_ray._util.outages import http_response_of
+from agentraft_ray.taxonomy import Cost
+
+__all__ = [
+    "CLOCK_SKEW_S",
+    "JobApi",
+    "JobLine",
+    "JobProgress",
+    "Search",
+    "cost_of",
+    "is_not_found",
+    "job_api",
+    "with_job_api",
+]
+
+T = TypeVar("T")
+
+CLOCK_SKEW_S = 900
+"""The amount by which our clock may be ahead of the provider's."""
+
+_NOT_FOUND = 404
+
+
+class JobProgress(NamedTuple):
+    """The state of a job at its provider.
+
+    Attributes:
+        stage: "refused" if the job has exceeded the account's queue, and has cost nothing.
+        error: The reason why the whole job has failed, or "".
+    """
+
+    stage: Literal["validating", "running", "refused", "ended"]
+    error: str = ""
+
+
+class JobLine(NamedTuple):
+    """The result of one request of a job.
+
+    Attributes:
+        reply: The reply, or None if the request has failed or expired.
+        error: The provider's reason for a missing reply.
+        is_invalid: Whether the same request would fail again.
+    """
+
+    id: str
+    reply: Completion | None
+    error: str = ""
+    is_invalid: bool = False
+
+
+class Search(NamedTuple):
+    """The result of a search for a token. Without an id, `is_final` means that no job has it."""
+
+    id: str = ""
+    is_final: bool = True
+
+
+class JobApi(Protocol):
+    """One provider's API for jobs. The SDK's errors propagate."""
+
+    def __init__(self, sdk: Any) -> None: ...
+
+    @staticmethod
+    def body(config: ProviderConfig, system: str, user: Content) -> dict[str, Any]:
+        """Return a request in the learned format, without marks for the prompt cache."""
+
+    async def create(self, token: str, lines: Iterable[tuple[str, bytes]]) -> str:
+        """Create a job from the id and the JSON body of each request, and return its id."""
+
+    async def find(self, token: str, size: int, since: float, others: Collection[str]) -> Search:
+        """Look for a job with `size` lines, created after `since`, whose id is not in `others`."""
+
+    async def progress(self, job_id: str) -> JobProgress:
+        """Return the state of a job."""
+
+    def results(self, job_id: str) -> AsyncIterator[JobLine]:
+        """Yield the results of a job that has ended, in any order."""
+
+    async def cancel(self, job_id: str) -> None:
+        """Ask the provider to stop a job. Its finished requests are still billed."""
+
+    async def delete(self, job_id: str, token: str) -> None:
+        """Delete the provider's copies of a job that has ended, or that never got an id."""
+
+
+def job_api(provider: str) -> type[JobApi]:
+    """Return the class for the jobs of a provider that has any."""
+    module = importlib.import_module(f"{__package__}.{PROVIDERS[provider].jobs}")
+    found: type[JobApi] = module.Jobs
+    return found
+
+
+async def with_job_api(config: ProviderConfig, call: Callable[[JobApi], Awaitable[T]]) -> T:
+    """Return the result of `call` on the server and with the key of `config`."""
+    with unmetered():
+        return await use_client(config, lambda it: call(job_api(config.provider)(it.sdk())))
+
+
+def is_not_found(error: BaseException) -> bool:
+    """Return whether a server has answered that it has no such job, file or path."""
+    response = http_response_of(error)
+    return response is not None and response[0] == _NOT_FOUND
+
+
+def cost_of(
+    config: ProviderConfig, usage: ModelUsage, prices: PriceTable, *, in_job: bool = True
+) -> Cost:
+    """Return the cost of a request to the model of `config`, by default at the price of a job."""
+    named = replace(
+        usage,
+        provider=config.provider,
+        model=usage.model or config.model,
+        requested_model=config.model,
+        base_url=config.base_url if config.is_third_party else None,
+    )
+    if in_job:
+        parts = tuple(replace(part, service_tier=JOB_TIER) for part in usage.parts)
+        named = replace(named, service_tier=JOB_TIER, parts=parts)
+    return Cost(
+        usage.input_tokens + usage.output_tokens,
+        usd_of(named, prices),
+        input_tokens=usage.input_tokens,
+        cached_tokens=usage.cache_read_tokens,
+    )

@@ -1,0 +1,129 @@
+"""The purchase of the first replies of one sample of one step."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agentraft_ray._protocol.messages import PrepaidReply
+from agentraft_ray._providers import ProviderConfig, send_once
+from agentraft_ray._providers.attachments import Content
+from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._providers.output_limits import rejects_output_limit
+from agentraft_ray._providers.prices import PriceTable
+from agentraft_ray._providers.prompt_request import PromptRequest, text_of
+from agentraft_ray._util.outages import FINAL_FAULTS
+from agentraft_ray._values.file import File
+from agentraft_ray.batch._jobs.collector import JobCollector, booked_reply
+from agentraft_ray.batch._jobs.draft import JobDraft, Order
+from agentraft_ray.batch._jobs.faults import Patience, provider_fault
+from agentraft_ray.batch._jobs.ledger import JobLedger
+from agentraft_ray.batch._jobs.quoting import (
+    OutputSizes,
+    Quote,
+    is_mostly_cached,
+    job_config,
+    quote_of,
+)
+from agentraft_ray.batch._jobs.scratch import ScratchList
+from agentraft_ray.batch._jobs.shared_starts import SharedStart
+from agentraft_ray.batch._jobs.steps import FirstRequest
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.taxonomy import FaultKind
+
+__all__ = ["Buyer"]
+
+
+class Buyer:
+    """The buyer of one `FirstRequest` for many rows.
+
+    A job cannot adapt to a rejected format or output limit. Unless this process has sent such a
+    request before, the first row's request is therefore sent live, and its reply is stored.
+    """
+
+    def __init__(
+        self,
+        request: FirstRequest,
+        bodies: ScratchList,
+        ledger: JobLedger,
+        collector: JobCollector,
+        prices: PriceTable,
+        outage_timeout_s: float,
+    ) -> None:
+        self.request = request
+        self.draft = JobDraft(request, bodies, ledger, collector, prices, outage_timeout_s)
+        self._ledger = ledger
+        self._collector = collector
+        self._prices = prices
+        self._patience = Patience(outage_timeout_s)
+        self._config = request.config
+        self._output_tokens = 0
+        self._accepted_limit: int | None = None  # The highest limit that is known to work, or 0.
+        self._may_raise_limit = True
+
+    def prepare(self, sizes: OutputSizes, requests_per_row: int, *, has_budget: bool) -> None:
+        """Set the output limit of the next job."""
+        config = self.request.config
+        default = job_config(self.request, 0, has_budget=False).max_tokens
+        longest = sizes.longest if self._may_raise_limit else min(sizes.longest, default)
+        self._config = job_config(self.request, longest, has_budget=has_budget)
+        self._output_tokens = sizes.median // requests_per_row
+        if self._accepted_limit is None:
+            self._accepted_limit = default if config.traits_key in loop_connections().traits else 0
+
+    async def quote(self, prompt: PromptRequest, start: SharedStart) -> Quote | None:
+        """Return a request for the job, or None if it should be live."""
+        config = self._config
+        try:
+            user = await self._content(prompt)
+        except AgentRaftError:  # The row's run reports the problem with its file.
+            return None
+        if is_mostly_cached(config, prompt.system, user, start, self._output_tokens, self._prices):
+            return None
+        return quote_of(config, prompt.system, user, self._prices)
+
+    async def _content(self, prompt: PromptRequest) -> Content:
+        if not any(isinstance(part, File) for part in prompt.parts):
+            return text_of(prompt.parts)
+        loader = loop_connections().files[self._config.traits_key]
+        async with loader.loaded(self._config, prompt.parts) as content:
+            return content
+
+    async def buy(self, order: Order, prompt: PromptRequest, body: bytes) -> bool:
+        """Add a request to the next job. Return True if an earlier job was submitted for room."""
+        if self._config.max_tokens > (self._accepted_limit or 0):
+            await self._send_live(order, prompt)
+            return False
+        is_full = not self.draft.has_room_for(body)
+        if is_full:
+            await self.draft.submit()
+        self.draft.add(order, body)
+        return is_full
+
+    async def _send_live(self, order: Order, prompt: PromptRequest) -> None:
+        config = self._config
+        while True:
+            try:
+                with unmetered():
+                    reply = await send_once(config, prompt.system, await self._content(prompt))
+                break
+            except Exception as error:  # noqa: BLE001 - an SDK may raise anything
+                fault = provider_fault(error, config)
+                if fault.kind is FaultKind.BAD_REQUEST or fault.kind in FINAL_FAULTS:
+                    self._note_rejection(config, str(error))
+                    return  # The row may be at fault. Its run reports the error.
+                self._patience.tolerate(fault, f"call {config.endpoint} from this process")
+            await self._collector.back_off(self._patience.waited_s)
+        self._patience.reset()
+        if reply is not None:
+            self._accepted_limit = config.max_tokens
+            text, cost = booked_reply(config, reply, self._prices, in_job=False)
+            request = self.request
+            bought = PrepaidReply(request.step, request.sample, order.digest, "", text, cost)
+            await self._ledger.deliver_live(order.position, bought)
+
+    def _note_rejection(self, config: ProviderConfig, message: str) -> None:
+        if rejects_output_limit(message):
+            self._may_raise_limit = False
+            default = job_config(self.request, 0, has_budget=False).max_tokens
+            self._config = replace(config, max_tokens=min(default, config.max_tokens))

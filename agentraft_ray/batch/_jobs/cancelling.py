@@ -1,0 +1,52 @@
+"""The cancellation of the jobs that no row awaits any longer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Sequence
+
+from agentraft_ray._providers import ProviderConfig
+from agentraft_ray.batch._jobs import collector
+from agentraft_ray.batch._jobs.faults import JobsStoppedError
+from agentraft_ray.batch._jobs.ledger import JobLedger
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.client import Client, _provider_jobs
+
+__all__ = ["cancel_unwanted"]
+
+_log = logging.getLogger("agentraft_ray")
+
+
+async def cancel_unwanted(
+    client: Client, table: BatchTable, servers: Sequence[ProviderConfig]
+) -> None:
+    """Cancel and book such jobs, or let the batch's driver do so. Warn about any that remain."""
+    if not _unwanted(await table.head()):
+        return
+    timeout_s = _provider_jobs.CANCEL_TIMEOUT_S
+    async with Owner(client.store, client.lease_ttl_s, "batch-jobs-") as owner:
+        ledger = JobLedger(client.logs, table, owner.id)
+        with contextlib.suppress(TimeoutError, JobsStoppedError):
+            async with asyncio.timeout(timeout_s):
+                while not await ledger.acquire():
+                    if not _unwanted(await table.head()):
+                        return
+                    await asyncio.sleep(collector.TICK_S)
+                jobs = collector.JobCollector(ledger, servers, timeout_s)
+                await jobs.until(lambda head: not _unwanted(head), may_pause=False)
+    head = await table.head()
+    for job in map(head.jobs.__getitem__, _unwanted(head)):
+        _log.warning(
+            "Batch %s: The %s %s. Cancel the batch again later, with the provider's key, to book "
+            "the job's cost and delete its copies.",
+            table.name,
+            _provider_jobs.name_of(job),
+            "is cancelled, but has not ended" if job.state == "cancelled" else "is not cancelled",
+        )
+
+
+def _unwanted(head: Head) -> list[str]:
+    return [token for token in head.jobs if token not in head.awaited]

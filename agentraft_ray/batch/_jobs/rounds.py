@@ -1,0 +1,144 @@
+"""One round of purchases, which takes as many rows as the budget covers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from agentraft_ray._engine.budgets.account import larger
+from agentraft_ray._protocol.budget import shortfall
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._providers.prompt_request import PromptRequest
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.batch._jobs.buyer import Buyer
+from agentraft_ray.batch._jobs.draft import Order
+from agentraft_ray.batch._jobs.quoting import Quote
+from agentraft_ray.batch._jobs.shared_starts import SharedStart, shared_starts
+from agentraft_ray.checkpoint._batches.counters import Amount
+from agentraft_ray.checkpoint._batches.table import Entry, Head
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["Need", "Round", "RowNeeds"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_MIN_REQUESTS = 100  # A smaller remainder is not worth another day.
+
+
+class Need(NamedTuple):
+    """A request that a row is certain to make, and has not ordered yet."""
+
+    buyer: Buyer
+    prompt: PromptRequest
+    digest: bytes
+
+
+class RowNeeds(NamedTuple):
+    """A pending row and its needs."""
+
+    entry: Entry
+    needs: list[Need]
+
+
+class Round:
+    """The orders that are placed before the next rows start.
+
+    Args:
+        head: The batch's counters while no row of this process is running.
+        row_budget: The budget of a row's run, or None.
+
+    Attributes:
+        is_full: Whether the round takes no further rows.
+    """
+
+    def __init__(
+        self, name: str, head: Head, buyers: Sequence[Buyer], row_budget: BudgetSpec | None
+    ) -> None:
+        self.is_full = False
+        self._name = name
+        self._buyers = buyers
+        self._row_budget = row_budget
+        self._limits = BudgetSpec(tokens=head.settings.budget_tokens, usd=head.settings.budget_usd)
+        self._reserved = Cost(head.charged.tokens, head.charged.usd_at_least)
+        self._largest = Cost(head.largest.tokens, head.largest.usd_at_least)
+        self._rows = 0
+        self._ordered = 0
+        self._live = 0
+        self._has_submitted = False
+        self._is_out_of_budget = False
+        for buyer in buyers:
+            buyer.draft.has_queued = False
+
+    async def take(self, rows: Sequence[RowNeeds]) -> int:
+        """Order the replies of consecutive rows, and return the number of rows that were taken."""
+        starts = self._shared_starts(rows)
+        for taken, row in enumerate(rows):
+            if not await self._take_row(row, starts):
+                self.is_full = self._is_out_of_budget = True
+                # The usual limits decide on a first row that no job can cover.
+                return taken if self._rows else 1
+            self._rows += 1
+            await asyncio.sleep(0)  # The lease must be renewed, and the progress shown.
+        self.is_full = any(buyer.draft.has_queued for buyer in self._buyers)
+        return len(rows)
+
+    def _shared_starts(self, rows: Sequence[RowNeeds]) -> dict[bytes, SharedStart]:
+        starts = {}
+        for buyer in self._buyers:
+            needs = [need for row in rows for need in row.needs if need.buyer is buyer]
+            found = shared_starts([need.prompt for need in needs])
+            starts |= dict(zip((need.digest for need in needs), found, strict=True))
+        return starts
+
+    async def _take_row(self, row: RowNeeds, starts: dict[bytes, SharedStart]) -> bool:
+        quoted: list[tuple[Need, Quote]] = []
+        for need in row.needs:
+            quote = await need.buyer.quote(need.prompt, starts[need.digest])
+            if quote is not None and self._is_allowed(quote):
+                quoted.append((need, quote))
+        reserved = self._reserved + self._reserve_for(row.entry, [quote for _, quote in quoted])
+        if quoted and shortfall(self._limits, FREE, reserved):
+            return False
+        self._reserved = reserved
+        self._ordered += len(quoted)
+        self._live += len(row.needs) - len(quoted)
+        for need, quote in quoted:
+            held = Amount.of(Cost(quote.in_job.tokens, quote.in_job.usd_at_least))
+            order = Order(row.entry.position, need.digest, held)
+            self._has_submitted |= await need.buyer.buy(order, need.prompt, quote.body)
+        return True
+
+    def _is_allowed(self, quote: Quote) -> bool:
+        """Return False if only a live request can be held to the budgets."""
+        if self._limits.usd is not None and quote.in_job.usd is None:
+            warn_once("Requests stay live, because the price of a job is unknown. Set prices=.")
+            return False
+        prompt = Cost(quote.live.input_tokens, 0.0)
+        return self._row_budget is None or shortfall(self._row_budget, FREE, prompt) is None
+
+    def _reserve_for(self, entry: Entry, quotes: Sequence[Quote]) -> Cost:
+        """Return the cost of a row's orders, plus whatever else the largest row has needed."""
+        paid = sum((reply.cost for reply in entry.replies), FREE)
+        live = sum((quote.live for quote in quotes), paid)
+        in_job = sum((quote.in_job for quote in quotes), FREE)
+        rest = larger(self._largest.less(live), FREE)
+        return Cost(in_job.tokens, in_job.usd_at_least) + rest
+
+    async def finish(self) -> None:
+        """Submit the remaining orders, unless they are too few to wait for."""
+        is_remainder = self._is_out_of_budget or self._ordered < self._live
+        is_skipped = is_remainder and self._ordered < _MIN_REQUESTS and not self._has_submitted
+        for buyer in self._buyers:
+            if is_skipped:
+                buyer.draft.clear()
+            else:
+                await buyer.draft.submit()
+        if self._live:
+            _log.warning(
+                "Batch %s: %d first requests stay live, because the prompt cache makes them "
+                "cheaper than a job would, or because a job cannot take them.",
+                self._name,
+                self._live,
+            )

@@ -1,0 +1,233 @@
+"""The stage between a driver's input and its slots, in which rows wait for their first replies.
+
+A row has no run while it waits, and is only on disk. Afterwards it starts as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from agentraft_ray._providers.prices import load_catalogue
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._jobs import collector
+from agentraft_ray.batch._jobs.buyer import Buyer
+from agentraft_ray.batch._jobs.faults import JobsStoppedError
+from agentraft_ray.batch._jobs.ledger import JobLedger
+from agentraft_ray.batch._jobs.quoting import OutputSizes
+from agentraft_ray.batch._jobs.repeats import NextRun, NextRuns
+from agentraft_ray.batch._jobs.rounds import Need, Round, RowNeeds
+from agentraft_ray.batch._jobs.scratch import ScratchList
+from agentraft_ray.batch._jobs.steps import job_steps
+from agentraft_ray.batch._limits import check_canary, is_failing, pause
+from agentraft_ray.batch._row_task import RowTask
+from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.pipeline import StepContext
+
+__all__ = ["JobStage"]
+
+_Blocks = AsyncIterator[list[RowTask]]
+_Drain = Callable[[], Awaitable[None]]
+
+_LIVE_ROWS = 20  # The rows that a version runs live first, if the batch has no canary.
+_decode_rows = msgpack.Decoder(list[RowTask]).decode
+
+
+class JobStage:
+    """One pass of a driver through this stage.
+
+    Args:
+        start: Starts rows, and returns when each has a slot.
+    """
+
+    def __init__(
+        self,
+        coordinator: CoordinatorPort,
+        table: BatchTable,
+        version: PipelineVersion,
+        start: Callable[[Sequence[RowTask]], Awaitable[object]],
+    ) -> None:
+        client = coordinator.client
+        self._compiled = coordinator.compiled
+        self._logs = client.logs
+        self._table = table
+        self._version = version
+        self._start = start
+        self._requests = [it for step in job_steps(self._compiled) for it in step.requests]
+        self._next_runs = NextRuns(client.logs, table, version, self._requests)
+        self._owner = Owner(client.store, client.lease_ttl_s, "batch-jobs-")
+        self._ledger = JobLedger(client.logs, table, self._owner.id)
+        self._timeout_s = self._compiled.plan.policies.outage_timeout_s
+        servers = [request.config for request in self._requests]
+        self._collector = collector.JobCollector(self._ledger, servers, self._timeout_s)
+        self._buyers: list[Buyer] = []
+        self._unread: list[RowTask] = []  # Rows of the input that no round has taken yet.
+        self._latest: list[int] = []  # The positions of the rows that have started last.
+
+    async def run(self, blocks: _Blocks, drain: _Drain) -> None:
+        """Start the queued rows and those of `blocks`, and collect all jobs, or stop at a pause.
+
+        `drain` returns when the rows that have started have ended or wait.
+        """
+        async with self._owner, contextlib.AsyncExitStack() as files:
+            waiting = files.enter_context(contextlib.closing(ScratchList(self._logs)))
+            for request in self._requests:
+                bodies = files.enter_context(contextlib.closing(ScratchList(self._logs)))
+                shared = self._ledger, self._collector, self._compiled.prices, self._timeout_s
+                self._buyers.append(Buyer(request, bodies, *shared))
+            try:
+                await self._acquire()
+                await self._run_rounds(self._queued_then(blocks), waiting, drain)
+                await self._collector.until(lambda head: not head.jobs)
+            except JobsStoppedError as stop:
+                if reasons := stop.args:
+                    await self._table.change_head(lambda head: pause(head, "blocked", *reasons))
+
+    async def _acquire(self) -> None:
+        """Wait for the list of jobs, find out which of them exist, and end the obsolete jobs."""
+        while not await self._ledger.acquire():
+            if (await self._table.head()).pause is not None:
+                raise JobsStoppedError
+            await asyncio.sleep(collector.TICK_S)
+        head = await self._table.head()
+        sources = {request.source for request in self._requests if head.settings.provider_jobs}
+        obsolete = {token for token, job in head.jobs.items() if job.source not in sources}
+        self._collector.obsolete = obsolete
+
+        def is_settled(head: Head) -> bool:
+            is_known = all(job.state == "running" for job in head.jobs.values())
+            return is_known and obsolete.isdisjoint(head.jobs)
+
+        await self._collector.until(is_settled)
+
+    async def _queued_then(self, blocks: _Blocks) -> _Blocks:
+        async for entries in self._table.scan(["pending"]):
+            yield [RowTask(it) for it in entries if it.has_run and it.left_as is None]
+        async for block in blocks:
+            yield block
+
+    async def _peek(self, blocks: _Blocks, count: int) -> list[RowTask]:
+        """Return the next pending rows. Rows that have started need no reply, and continue."""
+        while len(self._unread) < count and (block := await anext(blocks, None)) is not None:
+            self._unread += [row for row in block if row.entry.status == "pending"]
+            await self._start([row for row in block if row.entry.status != "pending"])
+        return self._unread[:count]
+
+    def _hold(self, count: int, waiting: ScratchList) -> None:
+        rows = [RowTask(replace(entry, replies=()), task) for entry, task in self._unread[:count]]
+        waiting.append(msgpack.encode(rows))
+        del self._unread[:count]
+
+    async def _run_rounds(self, blocks: _Blocks, waiting: ScratchList, drain: _Drain) -> None:
+        while await self._peek(blocks, 1):
+            await drain()
+            await self._table.change_head(self._judge_first_rows)
+            head = await self._collector.unpaused_head()
+            if count := self._live_rows(head):
+                rows = await self._peek(blocks, count)
+                await self._needs_of(rows)  # This withdraws the orders of another version.
+                self._hold(len(rows), waiting)
+            else:
+                await self._buy(head, blocks, waiting)
+            await self._release(waiting)
+
+    def _judge_first_rows(self, head: Head) -> None:
+        """Judge the canary or the first rows now, which would otherwise happen after the job."""
+        check_canary(head)
+        if head.settings.canary:
+            has_passed = not head.is_canary
+        else:
+            has_ended = head.versions.get(self._version.id, 0) >= _LIVE_ROWS
+            has_passed = has_ended and len(head.order.marks) >= _LIVE_ROWS and not is_failing(head)
+        if has_passed and head.pause is None:
+            head.proven_version = self._version.id
+
+    def _live_rows(self, head: Head) -> int:
+        """Return the number of rows that must start next without a job."""
+        if not head.settings.provider_jobs:
+            return CHUNK_ROWS
+        if head.is_canary:
+            return min(CHUNK_ROWS, max(1, head.settings.canary - (head.canary_started or 0)))
+        if head.proven_version == self._version.id:
+            return 0
+        missing = _LIVE_ROWS - head.versions.get(self._version.id, 0)
+        return missing if missing > 0 else _LIVE_ROWS
+
+    async def _buy(self, head: Head, blocks: _Blocks, waiting: ScratchList) -> None:
+        await load_catalogue()
+        sizes = OutputSizes.of(await self._ended_rows())
+        for buyer in self._buyers:
+            buyer.prepare(sizes, len(self._buyers), has_budget=head.has_budget)
+        orders = Round(self._table.name, head, self._buyers, self._compiled.plan.policies.budget)
+        while not orders.is_full and (rows := await self._peek(blocks, CHUNK_ROWS)):
+            self._hold(await orders.take(await self._needs_of(rows)), waiting)
+        await orders.finish()
+
+    async def _ended_rows(self) -> list[Entry]:
+        """Return some rows that show how long the replies of this version are."""
+        if self._latest:
+            return await self._table.entries(self._latest)
+        async for entries in self._table.scan(["succeeded"]):
+            if own := [entry for entry in entries if entry.version == self._version.id]:
+                return own
+        return []
+
+    async def _needs_of(self, rows: Sequence[RowTask]) -> list[RowNeeds]:
+        """Return the requests that rows have not ordered, and withdraw their outdated orders."""
+        head = await self._collector.unpaused_head()
+        entries = await self._table.entries([row.entry.position for row in rows])
+        found = []
+        outdated = {}
+        for row, entry in zip(rows, entries, strict=True):
+            is_same = entry.status == "pending" and entry.content == row.entry.content
+            is_stopped = entry.redo is not None and entry.redo.origin == "budget"
+            if not is_same or is_stopped:  # A run that the budget has stopped keeps its replies.
+                found.append(RowNeeds(entry, []))
+                continue
+            run = await self._next_runs.of(RowTask(entry, row.task))
+            needs = await self._render(run) if run else []
+            tokens = {"", *head.awaited_by(entry)}
+            ordered = {reply.digest for reply in entry.replies if reply.job in tokens}
+            if unwanted := ordered - {need.digest for need in needs}:
+                outdated[entry.position] = unwanted
+            found.append(RowNeeds(entry, [need for need in needs if need.digest not in ordered]))
+        await self._ledger.withdraw(outdated)
+        return found
+
+    async def _render(self, run: NextRun) -> list[Need]:
+        """Return the first requests of a run, or none if the run will fail before it sends them."""
+        needs = []
+        task = task_copy(run.task)
+        try:
+            self._compiled.check_parameters(task)
+            for buyer in self._buyers:
+                request = buyer.request
+                if request.step in run.steps:
+                    ctx = StepContext(
+                        task, run_id=run.run_id, step_name=request.step, sample=request.sample
+                    )
+                    prompt = await request.prompt.first_request(ctx)
+                    needs.append(Need(buyer, prompt, prompt.digest(request.declared, ctx)))
+        except AgentRaftError:
+            return []
+        return needs
+
+    async def _release(self, waiting: ScratchList) -> None:
+        """Start the waiting rows in order, each chunk as soon as its jobs are collected."""
+        for data in waiting:
+            if rows := _decode_rows(data):
+                self._latest = [row.entry.position for row in rows]
+                await self._await_replies(await self._table.entries(self._latest))
+                await self._start(rows)
+        waiting.clear()
+
+    async def _await_replies(self, entries: Sequence[Entry]) -> None:
+        await self._collector.until(lambda head: not any(map(head.awaited_by, entries)))

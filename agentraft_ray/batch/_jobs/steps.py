@@ -1,0 +1,161 @@
+"""The requests that every row is certain to make, and that a provider accepts in a job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.votes import standing
+from agentraft_ray._providers import PROVIDERS, ProviderConfig, base_url_in
+from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.tiers import requested_tier
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._run_store import RunStore
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._prompt import Prompt, may_abstain
+
+__all__ = ["FirstRequest", "JobStep", "check_jobs", "describe_jobs", "job_steps"]
+
+_ALWAYS_LIVE = (
+    "Live in any case: the first rows, retries, further samples, judges, and requests that consist "
+    "mostly of text in the prompt cache."
+)
+_SOURCE_BYTES = 8
+_RETENTION = "Anthropic's jobs are not eligible for zero data retention."
+
+
+@dataclass(frozen=True, eq=False)
+class FirstRequest:
+    """One sample of a step whose request goes into a job.
+
+    Attributes:
+        step: The name of the step.
+        sample: The number of the sample.
+        model: The model, as ``provider:name``.
+        voter: The `StepContext.voter` of the sample.
+    """
+
+    step: str
+    sample: int
+    model: str
+    voter: str | None
+    prompt: Prompt
+
+    @cached_property
+    def declared(self) -> ProviderConfig:
+        """The settings of the request, as the prompt declares them."""
+        return self.prompt.config_of(self.model)
+
+    @cached_property
+    def config(self) -> ProviderConfig:
+        """The same settings, with the server that this process's environment selects."""
+        config = self.declared
+        return replace(config, base_url=config.base_url or base_url_in(config.provider, os.environ))
+
+    @cached_property
+    def source(self) -> bytes:
+        """A digest of the parts of the request that are the same in all rows."""
+        model = self.declared.traits_key, str(self.declared.temperature)
+        parts = self.step, str(self.sample), self.prompt.id, *model
+        return digest_of_parts(*(part.encode() for part in parts))[:_SOURCE_BYTES]
+
+
+@dataclass(frozen=True)
+class JobStep:
+    """The use of jobs by one step.
+
+    Attributes:
+        requests: The first requests that go into jobs.
+        reasons: The reasons why its other first requests are live.
+    """
+
+    name: str
+    requests: tuple[FirstRequest, ...] = ()
+    reasons: tuple[str, ...] = ()
+
+
+def job_steps(compiled: CompiledPipeline) -> list[JobStep]:
+    """Return the use of jobs by each declared step of a pipeline."""
+    return [
+        _job_step(compiled.plan, index, function.fn)
+        for index, function in enumerate(compiled.functions)
+    ]
+
+
+def _job_step(plan: Plan, index: int, prompt: object) -> JobStep:
+    name = plan.name(index)
+    spec = plan.step(index)
+    if not isinstance(prompt, Prompt):
+        return JobStep(name, reasons=("its function is not llm()",))
+    if prompt.template is None:
+        return JobStep(name, reasons=("a function builds its prompt",))
+    if plan.parents(index):
+        return JobStep(name, reasons=("it follows another step",))
+    if spec.approve_before:
+        return JobStep(name, reasons=("it waits for an approval",))
+    voters = [""]
+    if spec.votes:
+        stage = spec.stage(0)
+        voters = list(stage.voters[: standing([], len(stage.voters), stage.margin).wanted])
+    requests = []
+    reasons = []
+    for sample, voter in enumerate(voters):
+        request = FirstRequest(name, sample, voter or prompt.models[0], voter or None, prompt)
+        if reason := _reason_to_stay_live(request):
+            reasons.append(reason)
+        else:
+            requests.append(request)
+    return JobStep(name, tuple(requests), tuple(dict.fromkeys(reasons)))
+
+
+def _reason_to_stay_live(request: FirstRequest) -> str:
+    model = request.model
+    if may_abstain(model):
+        return f"{model} answers first, so a row may need no other model"
+    provider = PROVIDERS.get(split_model(model)[0])
+    if provider is None or not provider.jobs:
+        return f"jobs are not supported for {model}"
+    options = request.declared.options
+    if requested_tier(options):
+        return f"the options of {model} select a service tier"
+    if "extra_headers" in options:
+        return f"the options of {model} have headers"
+    return ""
+
+
+def describe_jobs(compiled: CompiledPipeline) -> tuple[str, ...]:
+    """Return the lines with which a plan shows which requests go into jobs."""
+    steps = job_steps(compiled)
+    lines = [line for step in steps for line in _lines_about(step)]
+    providers = {request.declared.provider for step in steps for request in step.requests}
+    return *lines, _ALWAYS_LIVE, *([_RETENTION] if "anthropic" in providers else [])
+
+
+def _lines_about(step: JobStep) -> Iterator[str]:
+    if step.requests:
+        models = ", ".join(request.model for request in step.requests)
+        yield f"In jobs: the first requests of step {step.name!r} to {models}."
+    for reason in step.reasons:
+        yield f"Live: step {step.name!r}, because {reason}."
+
+
+def check_jobs(compiled: CompiledPipeline, store: RunStore) -> None:
+    """Raise InvalidConfig unless a pipeline and its store can use jobs."""
+    advice = "or pass provider_jobs=False (--no-provider-jobs)."
+    if isinstance(store, InMemoryCheckpointStore):
+        raise InvalidConfig(
+            "provider_jobs needs a durable store, because a job outlives this process, got a store "
+            f"in memory. Pass store='embedded' or a Redis URL to wrap(), {advice}"
+        )
+    steps = job_steps(compiled)
+    if not any(step.requests for step in steps):
+        reasons = " ".join(line for step in steps for line in _lines_about(step))
+        raise InvalidConfig(
+            "provider_jobs needs a first step that sends an llm() template to OpenAI or Anthropic, "
+            f"got none. {reasons} Change the pipeline, {advice}"
+        )

@@ -1,0 +1,17 @@
+"""A row on its way to a driver's slots."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray.checkpoint._batches.table import Entry
+
+__all__ = ["RowTask"]
+
+
+class RowTask(NamedTuple):
+    """A row that a driver can run, with its task unless only the log has it."""
+
+    entry: Entry
+    task: TaskRecord | None = None
