@@ -69,7 +69,7 @@ lint: $(DEV) ## Check style, docstrings and formatting
 test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
 	@$(TIER) -m slow $(ARGS)
 
-test-all: test test-slow test-newest-python test-agents test-dojo test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
+test-all: test test-slow test-newest-python test-agents test-dojo test-aibrix test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
@@ -90,6 +90,10 @@ test-agents: $(DEV) ## Test the table of frameworks, LiteLLM, Logfire and Sentry
 test-dojo: $(DEV) ## Test the AgentDojo example in .venv-dojo
 	@$(RUN) benchmarks.environments dojo
 	@.venv-dojo/bin/python -m pytest tests/examples/dojo $(ARGS)
+
+test-aibrix: $(DEV) ## Test provider_jobs on the batch server of AIBrix, in .venv-aibrix
+	@$(RUN) benchmarks.environments aibrix
+	@$(RUN) pytest tests/aibrix $(ARGS)
 
 vllm-env: ## Install the CPU build of vLLM into .venv-vllm
 	@$(PYTHON) -m benchmarks.environments vllm

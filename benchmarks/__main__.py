@@ -127,7 +127,12 @@ _PERFORMANCE = Suite(
         "bill": Entry(
             "performance.bill.command:main",
             "What do providers charge for a verified batch, and for a plain loop?",
-            ("anthropic", "openai"),
+            ("anthropic", "files", "openai"),
+        ),
+        "jobs": Entry(
+            "performance.jobs.command:main",
+            "How much memory do rows take while they wait for providers' jobs?",
+            ("openai",),
         ),
         "files": Entry(
             "performance.files.command:main",

@@ -72,6 +72,7 @@ SLOW_PATHS = (
 # These tests need environments of their own, so they run only if they are named. See the Makefile.
 SEPARATE_PATHS = (
     "tests/agents/apart",
+    "tests/aibrix",
     "tests/cli/test_cluster_commands.py",
     "tests/cluster/kubernetes/live",
     "tests/evaluation/training/with_torch",

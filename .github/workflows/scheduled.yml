@@ -24,6 +24,7 @@ jobs:
           - test-newest-python
           - test-agents
           - test-dojo
+          - test-aibrix
           - test-release
           - test-kubernetes
           - test-vllm

@@ -74,6 +74,7 @@ class PlanRequest:
         has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
         sample: The number of random rows to start, or 0 for all rows.
+        jobs: See `BatchPlan`.
     """
 
     pipeline: str
@@ -87,6 +88,7 @@ class PlanRequest:
     shows_progress: bool = False
     new_checks: NewChecks | None = None
     sample: int = 0
+    jobs: tuple[str, ...] = ()
 
 
 class Planner:
@@ -246,7 +248,7 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
-            return BatchPlan(new=self._stream.total, skipped=self._skipped)
+            return BatchPlan(new=self._stream.total, skipped=self._skipped, jobs=self._request.jobs)
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
         if self._head.size and self._has_documents:
@@ -273,6 +275,7 @@ class Planner:
             effects=dict(self._effects.most_common()),
             skipped=self._skipped,
             dropped_columns=tuple(sorted(self._dropped_columns)),
+            jobs=self._request.jobs,
             stops=stops,
         )
 

@@ -85,7 +85,7 @@ class Round:
         return len(rows)
 
     def _shared_starts(self, rows: Sequence[RowNeeds]) -> dict[bytes, SharedStart]:
-        starts = {}
+        starts: dict[bytes, SharedStart] = {}
         for buyer in self._buyers:
             needs = [need for row in rows for need in row.needs if need.buyer is buyer]
             found = shared_starts([need.prompt for need in needs])

@@ -14,6 +14,7 @@ from agentraft_ray._providers.registry import split_model
 from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._batches.table import BatchSettings
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import InvalidConfig
@@ -128,8 +129,10 @@ def _reason_to_stay_live(request: FirstRequest) -> str:
     return ""
 
 
-def describe_jobs(compiled: CompiledPipeline) -> tuple[str, ...]:
+def describe_jobs(compiled: CompiledPipeline, settings: BatchSettings) -> tuple[str, ...]:
     """Return the lines with which a plan shows which requests go into jobs."""
+    if not settings.provider_jobs:
+        return ()
     steps = job_steps(compiled)
     lines = [line for step in steps for line in _lines_about(step)]
     providers = {request.declared.provider for step in steps for request in step.requests}

@@ -1,4 +1,4 @@
-"""The model bill of three verified jobs, on a scripted server or at the providers."""
+"""The model bill of four verified jobs, on a scripted server or at the providers."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import paragraph, table
 from benchmarks.performance.bill.jobs import JOBS, PRICES, Job
-from benchmarks.performance.bill.systems import plain_loop, verified_batch
+from benchmarks.performance.bill.systems import batch_with_jobs, plain_loop, verified_batch
 
 _System = Callable[[Job, int], Awaitable[object]]
 
 _LIVE_ROWS = 20
-_LIVE_USD = 0.3  # For each job. A batch may exceed its budget by one response.
+_LIVE_USD = 0.24  # For each job. A batch may exceed its budget by one response.
 _COLUMNS = ("succeeded", "requests", "input", "read", "written", "output")
 
 
-async def _verified(job: Job, rows: int) -> None:
-    succeeded = await verified_batch(job, rows)
+async def _verified(job: Job, rows: int, run: _System = verified_batch) -> None:
+    succeeded = await run(job, rows)
     expected = rows if len(job.models) == 1 else rows - rows // 10  # Disputed rows wait.
     if succeeded != expected:
         raise RuntimeError(f"{expected} rows must succeed, got {succeeded}.")
@@ -46,6 +46,7 @@ _SYSTEMS: dict[str, tuple[_System, float]] = {
     "plain loop": (partial(plain_loop, uses_cache=False), 1.0),
     "plain loop with marks": (_cached_loop, 1.0),
     "verified batch": (_verified, 1.0),
+    "verified batch with jobs": (partial(_verified, run=batch_with_jobs), 1.0),
     "plain loop with marks, half hit": (_cached_loop, 0.5),
     "verified batch, half hit": (_verified, 0.5),
 }
@@ -60,7 +61,7 @@ _SYSTEMS: dict[str, tuple[_System, float]] = {
     "budget of one dollar, and print their counts.",
 )
 def main(rows: int, live: bool) -> Results:
-    """Price three verified jobs, beside unverified loops on the providers' SDKs."""
+    """Price four verified jobs, beside unverified loops on the providers' SDKs."""
     # The keys would otherwise select a default judge for the vote.
     with mock.patch.dict(os.environ, AGENTRAFT_VERIFIER_PROVIDER="none"):
         return _live() if live else _scripted(rows)
@@ -85,11 +86,12 @@ def _scripted(rows: int) -> Results:
 
 async def _usd(run: _System, job: Job, rows: int, hit_rate: float) -> float:
     """Return the scripted server's bill for 1,000 rows."""
+    is_loop = getattr(run, "func", None) is plain_loop
 
     def reply(request: ProviderRequest) -> Reply:
         scripted = job.reply(request)
         # Only concurrent requests can miss an entry that is still being written.
-        return scripted if run is _verified else replace(scripted, delay_s=0)
+        return replace(scripted, delay_s=0) if is_loop else scripted
 
     bill = Bill(hit_rate)
     async with ModelServer(reply, record_requests=False, bill=bill) as server:

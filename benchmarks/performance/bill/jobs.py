@@ -1,12 +1,16 @@
-"""Three verified jobs, and the scripted model that answers them. A token is four characters."""
+"""Four verified jobs, and the scripted model that answers them. A token is four characters."""
 
 from __future__ import annotations
 
+import io
+import random
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from agentraft_ray import LLMVerifier, Price, Step, Vote, llm
+from PIL import Image
+
+from agentraft_ray import File, LLMVerifier, Price, Step, Vote, llm
 from agentraft_ray.testing.model_server import PASS, ProviderRequest, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 
@@ -21,6 +25,7 @@ _HINT = "Look again."
 _LINE_TOKENS = 25
 _VERDICT_TOKENS = 120
 _DELAY_S = 0.05
+_SCAN_PIXELS = 120  # The scripted bill counts a file's base64 like text, as about 3,000 tokens.
 
 
 @dataclass
@@ -44,7 +49,7 @@ class Job:
 
     shared: str
     own: str
-    row: Callable[[int], dict[str, str]]
+    row: Callable[[int], dict[str, str | File]]
     models: tuple[str, ...]
     output_tokens: int
 
@@ -75,6 +80,13 @@ def _text(title: str, tokens: int) -> str:
     return "\n".join(line[:99].ljust(99, ".") for line in lines)
 
 
+def _scan(number: int) -> File:
+    pixels = random.Random(number).randbytes(_SCAN_PIXELS**2)
+    data = io.BytesIO()
+    Image.frombytes("L", (_SCAN_PIXELS, _SCAN_PIXELS), pixels).save(data, "PDF")
+    return File(data.getvalue())
+
+
 JOBS = {
     "tickets": Job(
         f"{_TASK}{_text('Class', 3_000)}\n",
@@ -94,6 +106,13 @@ JOBS = {
         "",
         _TASK + "{text}",
         lambda n: {"text": f"#{n} {_text(f'Paper {n}', 3_000)}"},
+        (ANTHROPIC, OPENAI),
+        output_tokens=300,
+    ),
+    "pdfs": Job(
+        "",
+        _TASK + "{label}\n{scan}",
+        lambda n: {"label": f"#{n}", "scan": _scan(n)},
         (ANTHROPIC, OPENAI),
         output_tokens=300,
     ),

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import tempfile
 from typing import Any
 
 import anthropic
 import openai
 
-from agentraft_ray import Budget, wrap
+from agentraft_ray import Budget, File, wrap
+from agentraft_ray.checkpoint import RedisCheckpointStore
 from benchmarks.performance.bill.jobs import ANTHROPIC, PRICES, Job
 
 _SCHEMA = {
@@ -26,6 +29,17 @@ async def verified_batch(job: Job, rows: int, budget: Budget | None = None) -> i
         return (await batch.aio.run()).succeeded
 
 
+async def batch_with_jobs(job: Job, rows: int) -> int:
+    """Like `verified_batch`, with the providers' jobs and the durable store that they need."""
+    with tempfile.TemporaryDirectory() as directory:
+        store = RedisCheckpointStore.embedded(directory)
+        async with wrap(job.step(), store=store, prices=PRICES) as coordinator:
+            batch = coordinator.batch(map(job.row, range(rows)), name="bill", provider_jobs=True)
+            succeeded = (await batch.aio.run()).succeeded
+        await store.close()
+    return succeeded
+
+
 async def plain_loop(job: Job, rows: int, *, uses_cache: bool) -> None:
     """Send each row once to the job's first model, and verify nothing.
 
@@ -36,9 +50,18 @@ async def plain_loop(job: Job, rows: int, *, uses_cache: bool) -> None:
     client = anthropic.AsyncAnthropic() if model == ANTHROPIC else openai.AsyncOpenAI()
     async with client:
         for row in map(job.row, range(rows)):
-            texts = [template.format(**row) for template in (job.shared, job.own) if template]
-            blocks = [{"type": "text", "text": text} for text in texts]
+            files = {name: value for name, value in row.items() if isinstance(value, File)}
+            values = row | dict.fromkeys(files, "")
+            texts = [template.format(**values) for template in (job.shared, job.own) if template]
+            blocks: list[Any] = [{"type": "text", "text": text} for text in texts]
+            blocks += map(_document, files.values())
             await send(client, model.partition(":")[2], blocks, uses_cache and bool(job.shared))
+
+
+def _document(file: File) -> dict[str, Any]:
+    data = base64.b64encode(file.read()).decode()
+    source = {"type": "base64", "media_type": file.media_type, "data": data}
+    return {"type": "document", "source": source}
 
 
 async def _send_to_anthropic(client: Any, model: str, blocks: list[Any], marks: bool) -> None:

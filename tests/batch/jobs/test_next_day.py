@@ -211,7 +211,8 @@ async def test_store_holds_neither_replies_nor_keys_in_plain_text(world: World) 
     coordinator = await world.coordinator(step)
     await world.leave(world.batch_of(coordinator, table(3)))
     stored = BatchTable(coordinator.client.logs, world.name)
-    assert not any(word in repr((await stored.head()).jobs) for word in ("hunter2", "secret-key"))
+    jobs = repr((await stored.head()).jobs)
+    assert not any(word in jobs for word in ("hunter2", "secret-key"))
     await world.server.jobs.answer()
     await world.batch_of(coordinator, None).run()  # Without the input, no row can start.
     assert (await stored.entries([1]))[0].replies[0].text == "a confidential reply"

@@ -22,10 +22,12 @@ def test_verified_tickets_cost_less_than_a_plain_loop(
     file = tmp_path / "results.json"
     assert main(["performance", "bill", "--rows", "50", "--json", str(file)]) == 0
     assert "No provider was called" in capsys.readouterr().out
-    usd = {
-        name: it["tickets"]
-        for name, it in json.loads(file.read_text())["usd_per_1000_rows"].items()
-    }
+    prices = json.loads(file.read_text())["usd_per_1000_rows"]
+    for documents in ("papers", "pdfs"):  # 20 rows are live, and 30 cost half.
+        share = prices["verified batch with jobs"][documents] / prices["verified batch"][documents]
+        assert share == pytest.approx(0.7, abs=0.01)
+    usd = {name: it["tickets"] for name, it in prices.items()}
+    assert usd["verified batch with jobs"] < 1.1 * usd["verified batch"]
     assert usd["plain loop with marks"] < usd["verified batch"] < usd["plain loop"]
     assert usd["verified batch, half hit"] > usd["plain loop"]
 

@@ -1,0 +1,1 @@
+"""The memory of a driver whose rows wait for providers' jobs."""
