@@ -839,6 +839,8 @@ def _print_status(
         printer.line(status.reason)
     for job in status.jobs:
         printer.line(f"Job {job}")
+    if status.jobs and status.state != "running":
+        printer.line("The jobs continue at their providers. The batch's next run collects them.")
     for warning in status.warnings:
         printer.line(f"Warning: {warning}")
     if causes:
@@ -859,8 +861,6 @@ def _advice(status: BatchStatus, causes: Mapping[str, int]) -> Iterator[str]:
     store = store_suffix()
     if status.state in ("paused", "interrupted"):
         yield "To continue: repeat the command or the program that started the batch."
-    if status.jobs and status.state != "running":
-        yield "The jobs continue at their providers. The next run of the batch collects them."
     if status.failed and _has_failures(status):
         yield f"To see the failed rows: agentraft batch rows {name} --status failed{store}"
         yield f"To run them again: agentraft batch retry {name}{store}"

@@ -202,7 +202,8 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
     share = 1.0
     if context and not _has_variant(found, context):
         is_flex = context == {"service_tier": "flex"} and found.provider.id in _HALF_PRICE_SELLERS
-        if not is_flex or extras:
+        # The catalogue lacks the price of a job for some older models.
+        if not (is_flex or context == {"processing": JOB_TIER}) or extras:
             return None
         share = 0.5
     # The catalogue ignores the units for which a model has no price.

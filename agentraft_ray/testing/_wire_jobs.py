@@ -295,7 +295,7 @@ def _results(call: _Call) -> bytes:
 
 def _delete_job(call: _Call) -> _Json:
     _ended_job(call).is_deleted = True
-    return {"id": call.id, "type": "message_batch_deleted"}
+    return {"id": call.id, "message_batch_id": call.id, "type": "message_batch_deleted"}
 
 
 _ROUTES: dict[str, Callable[[_Call], _Json | bytes]] = {

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
 pytest.importorskip("selenium")
 
-from agentraft_ray import Budget, Guard, NonRetryableError, Step, StepContext
+from agentraft_ray import Budget, Guard, NonRetryableError, Step, StepContext, llm, wrap
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.errors import ActionBlocked
+from agentraft_ray.testing.model_server import JobQueue, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
+from tests.batch.jobs.world import World
 from tests.batch.shop import batch_of, coordinator_of
 from tests.browser.conftest import Page, Threaded
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
@@ -141,3 +145,28 @@ def test_read_only_user_sees_rows_but_no_actions(
     page.until(
         "return document.querySelector('#output')?.innerText.includes('We have refunded order 0')"
     )
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[str]:
+    with EmbeddedServer(tmp_path) as url:
+        yield url
+
+
+def test_open_job_is_named(store: str, page: Page, serve: Callable[..., Threaded]) -> None:
+    async def leave_a_job() -> str:
+        jobs = JobQueue(is_held=True)
+        async with ModelServer(lambda _: Reply(text="Yes."), jobs=jobs) as server:
+            ask = llm("Is {n} even?", model="openai:scripted", base_url=server.base_url("openai"))
+            async with wrap(Step("ask", ask), store=store) as coordinator:
+                rows = [{"n": n} for n in range(4)]
+                batch = coordinator.batch(rows, name="june", canary=1, provider_jobs=True).aio
+                await World(server, store, "june", contextlib.AsyncExitStack()).leave(batch)
+        return jobs.submitted[0].id
+
+    threaded = serve(store=store)
+    job_id = threaded.run(leave_a_job())
+    page.driver.get(threaded.server.address.link)
+    page.click("nav a[data-page=batches]")
+    page.click("a[data-key=june]")
+    page.wait_for_text(f"Job {job_id} of openai:scripted is running: 3 rows, submitted")

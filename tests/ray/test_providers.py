@@ -1,4 +1,4 @@
-"""Tests that runs on Ray wait out a provider's rate limit, and use its prompt cache."""
+"""Tests that runs on Ray wait out a provider's rate limit, and use its cache and its jobs."""
 
 from __future__ import annotations
 
@@ -96,3 +96,23 @@ async def test_each_process_learns_which_text_to_cache(cluster: Cluster) -> None
     share = read / sum(charge.input_tokens for charge in bill.charges)
     assert share > 0.7
     assert (await batch.report()).cached_share == pytest.approx(share)
+
+
+async def test_isolated_workers_use_the_replies_of_a_job(cluster: Cluster) -> None:
+    def script(request: ProviderRequest) -> Reply:
+        if request.mechanism == "schema":
+            return Reply(status=400, message="No schemas.")
+        return Reply(verdict={"value": int(request.user.split()[-1])})
+
+    bill = Bill()
+    async with ModelServer(script, bill=bill) as server:
+        url = server.base_url("openai")
+        read = llm("Read {number}", output=int, model="openai:scripted", base_url=url)
+        coordinator = wrap(Step("read", read, isolate="process"), cluster=cluster)
+        rows = [{"number": number} for number in range(5)]
+        batch = coordinator.batch(rows, name="in-jobs", canary=1, provider_jobs=True).aio
+        status = await batch.run()
+    assert [row.output for row in await batch.rows()] == list(range(5))
+    # Only a worker has learned the format, so the driver sends the second row's request itself.
+    assert [charge.is_in_job for charge in bill.charges] == [False, False, True, True, True]
+    assert status.cost.tokens == sum(it.input_tokens + it.output_tokens for it in bill.charges)

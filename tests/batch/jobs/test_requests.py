@@ -64,9 +64,10 @@ async def test_first_replies_come_from_one_job_and_the_rest_is_live(
     world.check_bill(status)
 
 
-async def test_row_and_its_run_book_the_reply_at_half_the_list_price(world: World) -> None:
+@pytest.mark.parametrize("model", [CLAUDE, "anthropic:claude-3-7-sonnet-20250219"])
+async def test_row_and_its_run_book_half_the_list_price(world: World, model: str) -> None:
     pytest.importorskip("genai_prices")
-    coordinator = await world.coordinator(read(), prices=None)
+    coordinator = await world.coordinator(read(model), prices=None)
     batch = world.batch_of(coordinator, table(3))
     await batch.run()
     bought = (await batch.rows())[1]

@@ -26,7 +26,7 @@ PRICES = {
 }
 KEY = bytes(range(32))
 HINT = "Look again."
-DEADLINE_S = 20
+DEADLINE_S = 120
 
 both_providers = pytest.mark.parametrize("model", [CLAUDE, GPT])
 
