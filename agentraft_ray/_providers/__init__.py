@@ -141,10 +141,12 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
     raise AgentRaftError(f"{config.endpoint}: {reply.message}")
 
 
-async def send_once(config: ProviderConfig, system: str, user: Content) -> Completion | None:
+async def send_once(
+    config: ProviderConfig, system: str, user: Content, client: Any
+) -> Completion | None:
     """Send a request like `generate`, but without probes. Return None for an unreadable reply."""
-    send = partial(_send, timeout_s=config.limits.call_timeout_s)
-    reply = await use_client(config, lambda it: send(it, loop_connections(), config, system, user))
+    timeout_s = config.limits.call_timeout_s
+    reply = await _send(client, loop_connections(), config, system, user, timeout_s)
     return reply if isinstance(reply, Completion) else None
 
 
@@ -156,9 +158,15 @@ def learned_request(
     return traits, *_prompts(traits, system, user)
 
 
-async def use_client(config: ProviderConfig, send: Callable[[Any], Awaitable[T]]) -> T:
+async def use_client(
+    config: ProviderConfig,
+    send: Callable[[Any], Awaitable[T]],
+    connections: ProviderConnections | None = None,
+) -> T:
     """Call `send` with the provider's shared client, as an ordinary SDK call of a step."""
-    return await loop_connections().use(config.client_key, partial(_open, config), send)
+    return await (connections or loop_connections()).use(
+        config.client_key, partial(_open, config), send
+    )
 
 
 async def _probe(send: Probe, system: str, user: Content) -> Completion | VerifierFault:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import importlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
-from agentraft_ray._providers import use_client
+from agentraft_ray._providers import send_once, use_client
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.connections import ProviderConnections
 from agentraft_ray._providers.prices import PriceTable, usd_of
 from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray._providers.responses import ModelUsage
@@ -25,13 +27,13 @@ from agentraft_ray.taxonomy import Cost
 __all__ = [
     "CLOCK_SKEW_S",
     "JobApi",
+    "JobClients",
     "JobLine",
     "JobProgress",
     "Search",
     "cost_of",
     "is_not_found",
     "job_api",
-    "with_job_api",
 ]
 
 T = TypeVar("T")
@@ -111,10 +113,30 @@ def job_api(provider: str) -> type[JobApi]:
     return found
 
 
-async def with_job_api(config: ProviderConfig, call: Callable[[JobApi], Awaitable[T]]) -> T:
-    """Return the result of `call` on the server and with the key of `config`."""
-    with unmetered():
-        return await use_client(config, lambda it: call(job_api(config.provider)(it.sdk())))
+class JobClients:
+    """The SDK clients of one command that handles jobs. No step's meter sees their calls."""
+
+    def __init__(self) -> None:
+        self._connections = ProviderConnections()
+
+    async def call(self, config: ProviderConfig, work: Callable[[JobApi], Awaitable[T]]) -> T:
+        """Return the result of `work` on the server and with the key of `config`."""
+        api = job_api(config.provider)
+        return await self._use(config, lambda client: work(api(client.sdk())))
+
+    async def send_live(
+        self, config: ProviderConfig, system: str, user: Content
+    ) -> Completion | None:
+        """Send one request outside a job, and learn its format. See `send_once`."""
+        return await self._use(config, partial(send_once, config, system, user))
+
+    async def _use(self, config: ProviderConfig, work: Callable[[Any], Awaitable[T]]) -> T:
+        with unmetered():
+            return await use_client(config, work, self._connections)
+
+    async def aclose(self) -> None:
+        """Close all clients."""
+        await self._connections.close()
 
 
 def is_not_found(error: BaseException) -> bool:

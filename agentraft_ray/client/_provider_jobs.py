@@ -9,7 +9,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers import ProviderConfig
-from agentraft_ray._providers.jobs import JobApi, with_job_api
+from agentraft_ray._providers.jobs import JobApi, JobClients
 from agentraft_ray._providers.registry import server_address
 from agentraft_ray.checkpoint._batches.jobs import StoredJob
 from agentraft_ray.checkpoint._batches.table import Head
@@ -61,15 +61,18 @@ def copies_in_jobs(batch: str, head: Head) -> Iterator[str]:
 
 async def discard_jobs(head: Head, known: Sequence[ProviderConfig] = ()) -> list[str]:
     """Cancel all jobs of a batch, delete their copies, and describe the jobs that remain."""
-    notes = await asyncio.gather(*(_discard(head, token, known) for token in head.jobs))
+    async with contextlib.aclosing(JobClients()) as clients:
+        notes = await asyncio.gather(*map(partial(_discard, clients, head, known), head.jobs))
     return [note for note in notes if note]
 
 
-async def _discard(head: Head, token: str, known: Sequence[ProviderConfig]) -> str:
+async def _discard(
+    clients: JobClients, head: Head, known: Sequence[ProviderConfig], token: str
+) -> str:
     job = head.jobs[token]
     try:
         async with asyncio.timeout(CANCEL_TIMEOUT_S):
-            await with_job_api(config_for(job, known), partial(_cancel_and_delete, head, token))
+            await clients.call(config_for(job, known), partial(_cancel_and_delete, head, token))
     except Exception as error:  # noqa: BLE001 - an SDK may raise anything
         problem = "it has not ended yet" if type(error) is TimeoutError else type(error).__name__
         return f"The {name_of(job)} ({problem}). Cancel and delete it at the provider."

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agentraft_ray._protocol.messages import PrepaidReply
-from agentraft_ray._providers import ProviderConfig, send_once
+from agentraft_ray._providers import ProviderConfig
 from agentraft_ray._providers.attachments import Content
-from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.output_limits import rejects_output_limit
 from agentraft_ray._providers.prices import PriceTable
@@ -104,8 +103,8 @@ class Buyer:
         config = self._config
         while True:
             try:
-                with unmetered():
-                    reply = await send_once(config, prompt.system, await self._content(prompt))
+                user = await self._content(prompt)
+                reply = await self._collector.clients.send_live(config, prompt.system, user)
                 break
             except Exception as error:  # noqa: BLE001 - an SDK may raise anything
                 fault = provider_fault(error, config)

@@ -29,13 +29,13 @@ async def cancel_unwanted(
     timeout_s = _provider_jobs.CANCEL_TIMEOUT_S
     async with Owner(client.store, client.lease_ttl_s, "batch-jobs-") as owner:
         ledger = JobLedger(client.logs, table, owner.id)
+        jobs = collector.JobCollector(ledger, servers, timeout_s)
         with contextlib.suppress(TimeoutError, JobsStoppedError):
-            async with asyncio.timeout(timeout_s):
+            async with contextlib.aclosing(jobs.clients), asyncio.timeout(timeout_s):
                 while not await ledger.acquire():
                     if not _unwanted(await table.head()):
                         return
                     await asyncio.sleep(collector.TICK_S)
-                jobs = collector.JobCollector(ledger, servers, timeout_s)
                 await jobs.until(lambda head: not _unwanted(head), may_pause=False)
     head = await table.head()
     for job in map(head.jobs.__getitem__, _unwanted(head)):

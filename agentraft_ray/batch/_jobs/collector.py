@@ -10,7 +10,7 @@ from functools import partial
 
 from agentraft_ray._providers import Completion, ProviderConfig, StopReason
 from agentraft_ray._providers.estimates import tokens_in
-from agentraft_ray._providers.jobs import JobApi, JobProgress, cost_of, is_not_found, with_job_api
+from agentraft_ray._providers.jobs import JobApi, JobClients, JobProgress, cost_of, is_not_found
 from agentraft_ray._providers.prices import PriceTable, load_catalogue, warn_unpriced
 from agentraft_ray.batch._jobs.faults import (
     JobsStoppedError,
@@ -71,6 +71,7 @@ class JobCollector:
         outage_timeout_s: The time after which an unavailable provider pauses the batch.
 
     Attributes:
+        clients: The connections to the providers, which the caller must close.
         obsolete: The tokens of the jobs to cancel, although rows await them.
         refusals: The provider's message for each job that has exceeded its queue, by token.
         accepted: The tokens of the jobs that a provider has accepted while this object polled.
@@ -79,6 +80,7 @@ class JobCollector:
     def __init__(
         self, ledger: JobLedger, servers: Sequence[ProviderConfig], outage_timeout_s: float
     ) -> None:
+        self.clients = JobClients()
         self.obsolete: set[str] = set()
         self.refusals: dict[str, str] = {}
         self.accepted: set[str] = set()
@@ -127,7 +129,7 @@ class JobCollector:
         config = config_for(job, self._servers)
         self._due_at[token] = time.monotonic() + _delay_after(time.time() - job.created_at)
         try:
-            await with_job_api(config, partial(self._advance, head, token))
+            await self.clients.call(config, partial(self._advance, head, token))
         except Exception as error:  # noqa: BLE001 - an SDK may raise anything
             fault = provider_fault(error, config)
             # Only the user can give up a job that may have replies, by turning jobs off.

@@ -10,7 +10,7 @@ from http import HTTPStatus
 from typing import Literal, NamedTuple
 
 from agentraft_ray._protocol.messages import PrepaidReply
-from agentraft_ray._providers.jobs import JobApi, with_job_api
+from agentraft_ray._providers.jobs import JobApi
 from agentraft_ray._providers.prices import PriceTable, own_price
 from agentraft_ray.batch._jobs.collector import JobCollector, line_id
 from agentraft_ray.batch._jobs.faults import Patience, provider_fault
@@ -125,7 +125,7 @@ class JobDraft:
         lines = ((line_id(token, self._orders[at].position), self._bodies[at]) for at in numbers)
         fault = VerifierFault(FaultKind.SERVER_ERROR, "The job was not created.", config.endpoint)
         try:
-            job_id = await with_job_api(config, lambda api: api.create(token, lines))
+            job_id = await collector.clients.call(config, lambda api: api.create(token, lines))
         except Exception as error:  # noqa: BLE001 - an SDK may raise anything
             fault = provider_fault(error, config)
             if _is_rejection(fault):
@@ -168,7 +168,9 @@ class JobDraft:
             # This process has stalled, and its successor may have concluded that no job exists.
             if token not in (await self._ledger.table.head()).jobs:
                 with contextlib.suppress(Exception):
-                    await with_job_api(self._request.config, partial(_cancel, job_id))
+                    await self._collector.clients.call(
+                        self._request.config, partial(_cancel, job_id)
+                    )
             raise
 
 

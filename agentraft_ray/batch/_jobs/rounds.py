@@ -71,6 +71,11 @@ class Round:
         for buyer in buyers:
             buyer.draft.has_queued = False
 
+    @property
+    def has_orders(self) -> bool:
+        """Whether any row of this round may have to wait for a job."""
+        return self._ordered > 0
+
     async def take(self, rows: Sequence[RowNeeds]) -> int:
         """Order the replies of consecutive rows, and return the number of rows that were taken."""
         starts = self._shared_starts(rows)

@@ -77,10 +77,11 @@ class JobStage:
 
         `drain` returns when the rows that have started have ended or wait.
         """
-        async with self._owner, contextlib.AsyncExitStack() as files:
-            waiting = files.enter_context(contextlib.closing(ScratchList(self._logs)))
+        async with self._owner, contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._collector.clients.aclose)
+            waiting = stack.enter_context(contextlib.closing(ScratchList(self._logs)))
             for request in self._requests:
-                bodies = files.enter_context(contextlib.closing(ScratchList(self._logs)))
+                bodies = stack.enter_context(contextlib.closing(ScratchList(self._logs)))
                 shared = self._ledger, self._collector, self._compiled.prices, self._timeout_s
                 self._buyers.append(Buyer(request, bodies, *shared))
             try:
@@ -169,6 +170,8 @@ class JobStage:
         orders = Round(self._table.name, head, self._buyers, self._compiled.plan.policies.budget)
         while not orders.is_full and (rows := await self._peek(blocks, CHUNK_ROWS)):
             self._hold(await orders.take(await self._needs_of(rows)), waiting)
+            if not (orders.has_orders or head.jobs):  # Live rows need not wait for the whole input.
+                await self._release(waiting)
         await orders.finish()
 
     async def _ended_rows(self) -> list[Entry]:

@@ -73,6 +73,7 @@ async def test_same_command_continues_after_a_kill_and_after_ctrl_c(
         interrupted.send_signal(signal.SIGINT)
         output, _ = await interrupted.communicate()
     assert f"of {CLAUDE} is submitting: 5 rows" in output.decode()
+    assert b"Unclosed" not in output
     assert "The jobs continue at their providers." in output.decode()
 
     await jobs.answer()

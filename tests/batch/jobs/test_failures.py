@@ -15,6 +15,7 @@ from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from tests.batch.jobs.world import (
     CLAUDE,
     GPT,
+    Answer,
     World,
     both_providers,
     echo,
@@ -224,3 +225,25 @@ async def test_crash_at_any_point_pays_nothing_twice(
         for seen in (world.server.requests, world.server.bill.charges, world.server.jobs.submitted):
             seen.clear()
     assert point > 12
+
+
+async def test_rows_that_were_interrupted_with_their_replies_do_not_ask_again(world: World) -> None:
+    checking = []
+    is_open = asyncio.Event()
+
+    async def slow_check(output: Answer) -> bool:
+        if output.value:
+            checking.append(output)
+            await is_open.wait()
+        return True
+
+    first = await world.coordinator(read(verifier=slow_check))
+    running = asyncio.create_task(world.batch_of(first, table(6), max_concurrency=2).run())
+    await until(lambda: len(checking) == 2)
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    await first.close()
+    is_open.set()
+    status = await (await world.batch(table(6), read(verifier=slow_check))).run()
+    assert (status.succeeded, world.job_sizes, len(world.live)) == (6, [5], 1)
+    world.check_bill(status)

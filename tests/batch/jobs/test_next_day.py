@@ -218,3 +218,23 @@ async def test_store_holds_neither_replies_nor_keys_in_plain_text(world: World) 
     assert (await stored.entries([1]))[0].replies[0].text == "a confidential reply"
     _, [data] = await coordinator.client.store.read_table(f"batch.{world.name}", ["r1"])
     assert b"confidential" not in data
+
+
+async def test_reviewed_rows_keep_their_cost_and_a_rejection_is_answered_live(world: World) -> None:
+    world.server.script = lambda request: Reply(verdict={"value": len(request.user)})
+    batch = await world.batch(table(4), read(needs_approval=True))
+    assert (await batch.run()).waiting == 4
+    await batch.reject(ids=["3"], note="Read it again.")
+    await batch.accept(ids=["0", "1", "2"])
+    status = await batch.run()
+    assert (status.succeeded, status.waiting, world.job_sizes) == (3, 1, [3])
+    assert "Read it again." in world.live[1].user
+    world.check_bill(status)
+
+
+async def test_pilot_spares_the_next_run_its_live_rows(world: World) -> None:
+    batch = await world.batch(table(30), read(), canary=None)
+    await batch.run(sample=20)
+    status = await batch.run()
+    assert (status.succeeded, world.job_sizes, len(world.live)) == (30, [10], 20)
+    world.check_bill(status)
