@@ -482,6 +482,8 @@ class _Job:
         def on_plan(plan: BatchPlan) -> None:
             if self._line is not None:
                 self._printer.note(plan.summary)
+                if plan.forecast is not None and plan.forecast.based_on:
+                    self._printer.note(str(plan.forecast))
 
         def progress(status: BatchStatus) -> None:
             if self._line is not None:

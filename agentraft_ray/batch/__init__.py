@@ -1,6 +1,7 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
@@ -24,6 +25,7 @@ __all__ = [
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "CostForecast",
     "PauseKind",
     "Risk",
     "RowFilter",

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, get_args
 
+from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
 __all__ = [
@@ -83,6 +84,8 @@ class BatchPlan:
         dropped_columns: The columns that are no longer read, and that kept results may have used.
         skipped: The files of the input that were not read.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
+        forecast: The expected cost of the new rows that start, or None if none starts. It excludes
+            the rows in `again` and `checked`.
     """
 
     new: int | None = 0
@@ -116,6 +119,7 @@ class BatchPlan:
     dropped_columns: tuple[str, ...] = ()
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
+    forecast: CostForecast | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as plain data for JSON."""
@@ -141,6 +145,8 @@ class BatchPlan:
 
     def warnings(self) -> Iterator[str]:
         """Yield a description of the rows that need attention, without any of their data."""
+        if self.forecast is not None and self.forecast.shortfall:
+            yield self.forecast.shortfall
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
         if self.dropped_columns:
@@ -214,7 +220,14 @@ class BatchPlan:
             names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
             rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]
             rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
-        return "\n".join([self.summary, *self.warnings(), *rows, *_stop_texts(self.stops)])
+        lines = [self.summary, *self._forecast_lines(), *self.warnings(), *rows]
+        return "\n".join([*lines, *_stop_texts(self.stops)])
+
+    def _forecast_lines(self) -> Iterator[str]:
+        if self.forecast is not None:
+            yield str(self.forecast)
+        if self.again and self.forecast is not None and self.forecast.based_on:
+            yield f"The forecast excludes the {self.again:,} rows that run again."
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         """Show the plan in a notebook as it is printed."""

@@ -22,6 +22,7 @@ from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
+from agentraft_ray.batch._forecast import CostForecast, Forecaster
 from agentraft_ray.batch._input import InputRow, RowReader, is_content_id
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._new_checks import NewChecks
@@ -119,6 +120,7 @@ class Planner:
         self._queued_rows: list[Entry] = []  # The rows of one chunk that are not counted yet.
         self._expired: set[int] = set()
         self._turnover = Turnover(logs, table, request.settings, head.size)
+        self._forecaster = Forecaster(logs, table, request.version)
         self._removed_columns: set[str] = set()
         self._dropped_columns: set[str] = set()
         self.sample_end = ""  # See `Head`. It is known after `plan`.
@@ -246,7 +248,9 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
-            return BatchPlan(new=self._stream.total, skipped=self._skipped)
+            new = self._stream.total
+            forecast = self._forecaster.without_rows(new)
+            return BatchPlan(new=new, skipped=self._skipped, forecast=forecast)
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
         if self._head.size and self._has_documents:
@@ -256,6 +260,7 @@ class Planner:
             with self._counting("Planning", self._head.size if is_whole else None) as advance:
                 async for entries in chunks:
                     await self._narrow(entries)
+                    self._forecaster.note(entries)
                     for entry in entries:
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
@@ -274,7 +279,14 @@ class Planner:
             skipped=self._skipped,
             dropped_columns=tuple(sorted(self._dropped_columns)),
             stops=stops,
+            forecast=await self._forecast(),
         )
+
+    async def _forecast(self) -> CostForecast | None:
+        inputs = self._spool.unstarted()
+        if not inputs.rows:
+            return None
+        return await self._forecaster.forecast(inputs, self._request.settings, self._head.charged)
 
     def _draw_sample(self) -> None:
         head = self._head

@@ -9,6 +9,8 @@ from typing import NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from agentraft_ray.batch._extrapolation import Inputs
+from agentraft_ray.batch._forecast import input_size
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -44,7 +46,7 @@ class Spool:
         self._db = sqlite3.connect("")
         self._db.executescript(
             "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, unstarted_key TEXT, "
-            "data BLOB, arrival BLOB);"
+            "data BLOB, arrival BLOB, size INTEGER);"
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
             "CREATE TABLE missing (position INTEGER, content BLOB);"
             "CREATE TABLE renames (data BLOB);"
@@ -54,8 +56,9 @@ class Spool:
     def add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
         """Append a row. A row without a position is new."""
         arrival = row.content if row.is_document and position is None else None
-        values = position, starts, row.key if starts else None, self._sealed(row), arrival
-        self._db.execute("INSERT INTO input VALUES (?, ?, ?, ?, ?)", values)
+        size = None if row.task is None else input_size(row.task)
+        values = position, starts, row.key if starts else None, self._sealed(row), arrival, size
+        self._db.execute("INSERT INTO input VALUES (?, ?, ?, ?, ?, ?)", values)
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
@@ -132,6 +135,14 @@ class Spool:
         """Keep the unstarted rows with higher keys from starting, and return their number."""
         update = "UPDATE input SET starts = 0 WHERE starts AND unstarted_key > ?"
         return self._db.execute(update, (key,)).rowcount
+
+    def unstarted(self) -> Inputs:
+        """Return the number and size of the valid `starting` rows that have not run."""
+        found = self._db.execute(
+            "SELECT count(size), coalesce(sum(size), 0) FROM input "
+            "WHERE starts AND unstarted_key IS NOT NULL"
+        )
+        return Inputs(*found.fetchone())
 
     def starting(self) -> Iterator[list[InputRow]]:
         """Yield the rows that may need a first run, in chunks and in the order of the input."""
