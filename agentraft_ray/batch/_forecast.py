@@ -8,21 +8,15 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
-from agentraft_ray._protocol.records import CallRecorded, Record, SampleKept, TaskRecord
-from agentraft_ray._protocol.state import RunState
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.content import files_in
-from agentraft_ray._values.file import File
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._extrapolation import MIN_POINTS, Inputs, Point, Total, extrapolate
-from agentraft_ray.checkpoint._batches.counters import Amount
+from agentraft_ray.batch._row_costs import RowCost, RowCosts
+from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
-from agentraft_ray.taxonomy import Cost
 
-__all__ = ["CostForecast", "Forecaster", "input_size"]
+__all__ = ["CostForecast", "Forecaster"]
 
 _MAX_ROWS = 256  # The number of finished rows whose logs are read.
 _MAX_READS = 32
@@ -44,6 +38,9 @@ class CostForecast:
         tokens_interval: The lower and upper bound of `tokens`, or None.
         usd: The expected US dollars with live requests, or None if they are unknown.
         usd_interval: The lower and upper bound of `usd`, or None.
+        usd_with_jobs: The expected US dollars with `provider_jobs`, including any replies that were
+            already ordered. It is None if `usd` is, or if the pipeline cannot use jobs.
+        usd_with_jobs_interval: The lower and upper bound of `usd_with_jobs`, or None.
         missing: The reason why `usd` is None and the remedy, or "".
         shortfall: A warning if the rest of the batch's budget may not suffice, or "".
     """
@@ -54,38 +51,27 @@ class CostForecast:
     tokens_interval: tuple[int, int] | None = None
     usd: float | None = None
     usd_interval: tuple[float, float] | None = None
+    usd_with_jobs: float | None = None
+    usd_with_jobs_interval: tuple[float, float] | None = None
     missing: str = ""
     shortfall: str = ""
 
     def __str__(self) -> str:
-        amounts = []
-        if self.usd is not None and self.usd_interval is not None:
-            amounts.append(_amount_text(_dollars, self.usd, self.usd_interval))
-        if self.tokens is not None and self.tokens_interval is not None:
-            amounts.append(_amount_text(_tokens, self.tokens, self.tokens_interval))
-        if not amounts:
+        if self.usd is None and self.tokens is None:
             return f"No forecast: {self.missing}"
-        text = (
-            f"Forecast for {self.rows:,} new rows, from {self.based_on:,} finished rows: "
-            f"{', '.join(amounts)}."
+        lines = [f"Forecast for {self.rows:,} new rows, from {self.based_on:,} finished rows:"]
+        amounts = (
+            ("Live", _dollars, self.usd, self.usd_interval),
+            ("With provider jobs", _dollars, self.usd_with_jobs, self.usd_with_jobs_interval),
+            ("Tokens", _count, self.tokens, self.tokens_interval),
         )
-        return f"{text} {self.missing}".rstrip()
-
-
-class _Finished(NamedTuple):
-    """A finished row, and the cost of the work in its latest run, including any kept steps."""
-
-    size: int
-    cost: Cost
-
-
-def input_size(task: TaskRecord) -> int:
-    """Return the bytes of a row's goal, inputs and files."""
-    size = len(task.goal) + len(task.inputs)
-    if task.locations:
-        files = files_in(decode_output(task.inputs), (File,))
-        size += sum(file.size_bytes for file in files if file.location)
-    return size
+        for label, text_of, value, interval in amounts:
+            if value is not None and interval is not None:
+                low, high = map(text_of, interval)
+                lines.append(f"  {label}: {text_of(value)} ({low} to {high})")
+        if self.missing:
+            lines.append(f"  {self.missing}")
+        return "\n".join(lines)
 
 
 class Forecaster:
@@ -97,9 +83,13 @@ class Forecaster:
         self._version = version
         self._chosen: list[Entry] = []
         self._has_other_versions = False
+        self._spent = NOTHING
 
     def note(self, entries: Sequence[Entry]) -> None:
         """Keep the finished rows with the lowest keys, which are a random sample."""
+        # The replies that were bought for new rows are part of the forecast.
+        others = (it for it in entries if it.has_run or it.status != "pending")
+        self._spent = sum((entry.charged for entry in others), self._spent)
         finished = [entry for entry in entries if _is_finished(entry)]
         # Rows that ran before a first stage was added are not stale, but have cost more.
         current = [entry for entry in finished if entry.version == self._version]
@@ -107,21 +97,27 @@ class Forecaster:
         self._chosen = heapq.nsmallest(_MAX_ROWS, self._chosen + current, key=lambda it: it.key)
 
     async def forecast(
-        self, inputs: Inputs, settings: BatchSettings, charged: Amount
+        self, compiled: CompiledPipeline, inputs: Inputs, settings: BatchSettings
     ) -> CostForecast:
-        """Return the forecast for at least one row. `charged` is the spent part of the budget."""
-        rows = await self._read()
+        """Return the forecast for at least one row."""
+        if not self._chosen:
+            return self.without_rows(inputs.rows)
+        costs = RowCosts(self._logs, compiled)
+        rows = _since_prices(await self._read(costs))
         if len(rows) < MIN_POINTS:
             return self.without_rows(inputs.rows, len(rows))
-        rows = _since_prices(rows)
-        tokens = extrapolate([Point(row.size, row.cost.tokens) for row in rows], inputs)
-        unpriced = sum(row.cost.usd is None for row in rows)
+        tokens = extrapolate([Point(row.size, row.tokens) for row in rows], inputs)
+        unpriced = sum(not row.is_priced for row in rows)
         usd = None
+        with_jobs = None
         if not unpriced:
-            usd = extrapolate([Point(row.size, row.cost.usd_at_least) for row in rows], inputs)
+            usd = extrapolate([Point(row.size, row.usd) for row in rows], inputs)
+        if not unpriced and costs.may_use_jobs:
+            with_jobs = extrapolate([Point(row.size, row.usd_with_jobs) for row in rows], inputs)
+        chosen = with_jobs if settings.provider_jobs else usd
         shortfalls = (
-            _shortfall(_dollars, usd, settings.budget_usd, charged.usd_at_least),
-            _shortfall(_tokens, tokens, settings.budget_tokens, charged.tokens),
+            _shortfall(_dollars, chosen, settings.budget_usd, self._spent.usd_at_least),
+            _shortfall(_tokens, tokens, settings.budget_tokens, self._spent.tokens),
         )
         return CostForecast(
             rows=inputs.rows,
@@ -130,6 +126,8 @@ class Forecaster:
             tokens_interval=None if tokens is None else _whole_interval(tokens),
             usd=None if usd is None else usd.value,
             usd_interval=None if usd is None else (usd.low, usd.high),
+            usd_with_jobs=None if with_jobs is None else with_jobs.value,
+            usd_with_jobs_interval=None if with_jobs is None else (with_jobs.low, with_jobs.high),
             missing="" if usd else _missing_price(unpriced, has_tokens=tokens is not None),
             shortfall=" ".join(filter(None, shortfalls)),
         )
@@ -148,13 +146,13 @@ class Forecaster:
             problem = "No row has finished"
         return CostForecast(rows=rows, missing=f"{problem}. {_SAMPLE_ADVICE}.")
 
-    async def _read(self) -> list[_Finished]:
+    async def _read(self, costs: RowCosts) -> list[RowCost]:
         """Return the chosen rows that show their whole cost, in their order of starting."""
         reads = asyncio.Semaphore(_MAX_READS)
 
-        async def read(entry: Entry) -> _Finished | None:
+        async def read(entry: Entry) -> RowCost | None:
             async with reads:
-                return await _read_finished(self._logs, self._table.run_id(entry))
+                return await costs.read(self._table.run_id(entry))
 
         entries = sorted(self._chosen, key=lambda entry: entry.position)
         return [row for row in await asyncio.gather(*map(read, entries)) if row is not None]
@@ -165,31 +163,9 @@ def _is_finished(entry: Entry) -> bool:
     return has_stopped and entry.log_index > 0 and not entry.is_erased
 
 
-async def _read_finished(logs: RunLogs, run_id: str) -> _Finished | None:
-    """Return a row from its log, or None if the log is gone or lacks the cost of reused work."""
-    records: list[Record] = []
-
-    def note(_: RunState, record: Record) -> None:
-        records.append(record)
-
-    try:
-        state = await logs.fold(run_id, note)
-    except (RunExpired, RunNotFound, LogCorrupted, StoreError):
-        return None  # An unavailable archive must not keep new rows from starting.
-    if any(map(_is_reused, records)):
-        return None
-    return _Finished(input_size(state.task), state.cost)
-
-
-def _is_reused(record: Record) -> bool:
-    if isinstance(record, CallRecorded):
-        return record.is_inherited and (record.is_generated or record.kind == "run")
-    return isinstance(record, SampleKept)
-
-
-def _since_prices(rows: list[_Finished]) -> list[_Finished]:
+def _since_prices(rows: list[RowCost]) -> list[RowCost]:
     """Omit the rows that ran before the user set the prices, if enough rows have run since."""
-    later = list(itertools.dropwhile(lambda row: row.cost.usd is None, rows))
+    later = list(itertools.dropwhile(lambda row: not row.is_priced, rows))
     return later if len(later) >= MIN_POINTS else rows
 
 
@@ -223,13 +199,6 @@ def _whole_interval(total: Total) -> tuple[int, int]:
     return math.ceil(total.low), math.ceil(total.high)
 
 
-def _amount_text(
-    text_of: Callable[[float], str], value: float, interval: tuple[float, float]
-) -> str:
-    low, high = (text_of(bound).removesuffix(" tokens") for bound in interval)
-    return f"{text_of(value)} ({low} to {high})"
-
-
 def _dollars(amount: float) -> str:
     """Return an amount with at least three significant digits, so that it never reads as zero.
 
@@ -241,4 +210,8 @@ def _dollars(amount: float) -> str:
 
 
 def _tokens(amount: float) -> str:
-    return f"{math.ceil(amount):,} tokens"
+    return f"{_count(amount)} tokens"
+
+
+def _count(amount: float) -> str:
+    return f"{math.ceil(amount):,}"

@@ -83,6 +83,8 @@ class BatchPlan:
             in a retry or fork, and the new, edited and removed rows of a file that was not passed.
         dropped_columns: The columns that are no longer read, and that kept results may have used.
         skipped: The files of the input that were not read.
+        jobs: With `provider_jobs`, sentences that say which requests go into jobs, and why the
+            others do not.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
         forecast: The expected cost of the new rows that start, or None if none starts. It excludes
             the rows in `again` and `checked`.
@@ -118,6 +120,7 @@ class BatchPlan:
     ignored: int = 0
     dropped_columns: tuple[str, ...] = ()
     skipped: tuple[str, ...] = ()
+    jobs: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
     forecast: CostForecast | None = None
 
@@ -220,7 +223,7 @@ class BatchPlan:
             names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
             rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]
             rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
-        lines = [self.summary, *self._forecast_lines(), *self.warnings(), *rows]
+        lines = [self.summary, *self.jobs, *self._forecast_lines(), *self.warnings(), *rows]
         return "\n".join([*lines, *_stop_texts(self.stops)])
 
     def _forecast_lines(self) -> Iterator[str]:

@@ -20,10 +20,12 @@ from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
 from agentraft_ray.batch._forecast import CostForecast, Forecaster
 from agentraft_ray.batch._input import InputRow, RowReader, is_content_id
+from agentraft_ray.batch._jobs.steps import describe_jobs
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
@@ -75,6 +77,7 @@ class PlanRequest:
         has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
         sample: The number of random rows to start, or 0 for all rows.
+        compiled: The pipeline, or None in a process that only queues rows.
     """
 
     pipeline: str
@@ -88,6 +91,7 @@ class PlanRequest:
     shows_progress: bool = False
     new_checks: NewChecks | None = None
     sample: int = 0
+    compiled: CompiledPipeline | None = None
 
 
 class Planner:
@@ -248,9 +252,12 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
-            new = self._stream.total
-            forecast = self._forecaster.without_rows(new)
-            return BatchPlan(new=new, skipped=self._skipped, forecast=forecast)
+            return BatchPlan(
+                new=self._stream.total,
+                skipped=self._skipped,
+                jobs=self._jobs(),
+                forecast=self._forecaster.without_rows(self._stream.total),
+            )
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
         if self._head.size and self._has_documents:
@@ -278,15 +285,21 @@ class Planner:
             effects=dict(self._effects.most_common()),
             skipped=self._skipped,
             dropped_columns=tuple(sorted(self._dropped_columns)),
+            jobs=self._jobs(),
             stops=stops,
             forecast=await self._forecast(),
         )
 
     async def _forecast(self) -> CostForecast | None:
         inputs = self._spool.unstarted()
-        if not inputs.rows:
+        request = self._request
+        if not inputs.rows or request.compiled is None:
             return None
-        return await self._forecaster.forecast(inputs, self._request.settings, self._head.charged)
+        return await self._forecaster.forecast(request.compiled, inputs, request.settings)
+
+    def _jobs(self) -> tuple[str, ...]:
+        request = self._request
+        return () if request.compiled is None else describe_jobs(request.compiled, request.settings)
 
     def _draw_sample(self) -> None:
         head = self._head

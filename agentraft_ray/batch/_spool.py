@@ -10,8 +10,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray.batch._extrapolation import Inputs
-from agentraft_ray.batch._forecast import input_size
 from agentraft_ray.batch._input import InputRow
+from agentraft_ray.batch._row_costs import input_size
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
