@@ -491,6 +491,9 @@ class _Job:
             if self._line is not None:
                 for line in (plan.summary, *plan.jobs):
                     self._printer.note(line)
+                if plan.forecast is not None and plan.forecast.based_on:
+                    for line in str(plan.forecast).splitlines():
+                        self._printer.note(line)
 
         def progress(status: BatchStatus) -> None:
             if self._line is not None:

@@ -1,6 +1,7 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.batch._plan import BatchPlan, Risk
@@ -25,6 +26,7 @@ __all__ = [
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "CostForecast",
     "PauseKind",
     "ProviderJob",
     "Risk",
