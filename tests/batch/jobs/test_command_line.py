@@ -77,9 +77,9 @@ async def test_same_command_continues_after_a_kill_and_after_ctrl_c(
     assert "The jobs continue at their providers." in output.decode()
 
     await jobs.answer()
-    async with command(world, tmp_path, *run, "--json", "--quiet") as last:
+    async with command(world, tmp_path, *run) as last:
         output, _ = await last.communicate()
-    status = json.loads(output[output.index(b"{") :])
-    assert (status["succeeded"], status["cost"]["tokens"]) == (6, world.billed_tokens)
+    assert "is finished: 6 succeeded" in output.decode()
+    assert f"{world.billed_tokens} tokens" in output.decode()
     assert (world.job_sizes, world.repeated) == ([5], [])
     world.check_no_copies()

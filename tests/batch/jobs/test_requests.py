@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, File, Pipeline, Step, Vote, llm, wrap
+from agentraft_ray import Budget, File, LLMVerifier, Pipeline, Step, Vote, llm, wrap
 from agentraft_ray._providers.prices import ModelUsage, usd_of
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.testing.model_server import ProviderRequest, Reply
+from agentraft_ray.testing.model_server import PASS, ProviderRequest, Reply
 from tests.batch.jobs.world import (
     CLAUDE,
     GPT,
@@ -93,6 +93,18 @@ async def test_vote_buys_its_first_samples_from_both_providers(world: World) -> 
     assert await values_of(batch) == list(range(6))
     assert world.job_sizes == [5, 5]
     assert world.repeated == [("claude-haiku-5-5", "Read #3 ")]  # The second stage is a new sample.
+    world.check_bill(status)
+
+
+async def test_judge_is_live_and_reads_the_bought_reply(world: World) -> None:
+    def script(request: ProviderRequest) -> Reply:
+        return Reply(verdict=PASS) if "You judge" in request.system else echo(request)
+
+    world.server.script = script
+    step = read(verifier=LLMVerifier(model=GPT))
+    status = await (await world.batch(table(4), step, goal="Read the number")).run()
+    assert (status.succeeded, world.job_sizes, len(world.live)) == (4, [3], 1 + 4)
+    assert any('"value": 3' in request.user for request in world.live)
     world.check_bill(status)
 
 
