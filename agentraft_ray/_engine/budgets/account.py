@@ -80,6 +80,8 @@ class Account(msgspec.Struct):
 
     def decide_attempt(self, step: str) -> Decision:
         """Decide on an attempt. This limits the costs that have no quote, such as `ctx.spend`."""
+        if self.is_batch and self.limits.tokens is None and self.limits.usd is None:
+            return "start"  # The account exists only for its prepaid replies.
         reserve = self.limits.reserved
         if exhausted := self._exhausted(reserve):
             return exhausted

@@ -240,6 +240,7 @@ async def test_rows_that_were_interrupted_with_their_replies_do_not_ask_again(wo
     first = await world.coordinator(read(verifier=slow_check))
     running = asyncio.create_task(world.batch_of(first, table(6), max_concurrency=2).run())
     await until(lambda: len(checking) == 2)
+    assert checking[0] != checking[1]  # Without a budget, no row waits for another.
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     await first.close()
