@@ -94,7 +94,7 @@ class BatchReport:
         repaired: The corrected rows, by their last repair, such as "extract: retry 1",
             "sql: stage 2", "sql: vote" (the first voter was outvoted) or "rollback".
         steps: The counts of each step by name, if the pipeline has several steps.
-        stages: The stages of the steps with voters, by names such as "sort: openai:gpt-6-luna".
+        stages: The stages of the steps with voters, by names such as "sort: openai:NAME".
         redrawn: The number of results that were drawn again, so that no error bound covers them.
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         cost: The cost of all rows.

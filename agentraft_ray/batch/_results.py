@@ -197,7 +197,7 @@ class BatchStatus:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain data for JSON."""
-        return asdict(self)
+        return asdict(self) | {"warnings": list(self.warnings)}
 
     def _repr_html_(self) -> str:
         counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]

@@ -81,6 +81,9 @@ def pipeline(
     With `candidates`, the first model retries four times with that many samples.
     """
     names = [f"openai:{name}" for name in models]
+    retries = None  # Stages replace retries.
+    if len(models) == 1:
+        retries = 4 if candidates else 0
 
     def reader(number: int) -> Step:
         def is_in_line(output: Figure, task: Task) -> bool:
@@ -93,7 +96,7 @@ def pipeline(
             f"Line: {{line{number}}}",
             system=_INSTRUCTIONS,
             output=Figure,
-            model=names[0] if candidates else names,
+            model=names,
             candidates=candidates,
             base_url=url,
             api_key="none",
@@ -103,7 +106,7 @@ def pipeline(
             f"read{number}",
             read,
             verifier=is_in_line if is_verified else None,
-            max_retries=4 if candidates else None,
+            max_retries=retries,
         )
 
     def collect(ctx: StepContext) -> list[float]:
