@@ -45,7 +45,7 @@ from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.options import RequestOptions
-from agentraft_ray._providers.prompt_request import PromptRequest, text_of
+from agentraft_ray._providers.prompt_request import PromptRequest, RequestMaker, text_of
 from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S
@@ -256,9 +256,7 @@ def llm(
         check_voters=models.check_voters,
         check_names=partial(check_names, placeholders),
         engines=models.self_hosted.among,
-        config_of=models.config_of,
-        first_request=first_request,
-        has_max_tokens=max_tokens is not None,
+        request_maker=RequestMaker(models.config_of, first_request, max_tokens is not None),
         run=step,
         schema_shape=form.shape,
         schema_problem=form.schema_problem,

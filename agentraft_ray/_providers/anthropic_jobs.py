@@ -17,14 +17,14 @@ from agentraft_ray._providers.base import Completion, ProviderConfig, completion
 from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 
-__all__ = ["Jobs", "parse_line"]
+__all__ = ["JOB_API", "AnthropicJobs", "parse_line"]
 
 _PATH = "/v1/messages/batches"
 _REQUEST = b'{"custom_id":"%b","params":%b}'
 _PAGE_SIZE = 100
 
 
-class Jobs:
+class AnthropicJobs:
     """The `JobApi` of Anthropic. A job has no metadata, so only its results show its token."""
 
     def __init__(self, sdk: Any) -> None:
@@ -84,6 +84,9 @@ class Jobs:
     async def delete(self, job_id: str, token: str) -> None:
         if job_id:
             await self._jobs.delete(job_id)
+
+
+JOB_API = AnthropicJobs
 
 
 def parse_line(line: dict[str, Any]) -> JobLine:

@@ -109,7 +109,7 @@ class JobApi(Protocol):
 def job_api(provider: str) -> type[JobApi]:
     """Return the class for the jobs of a provider that has any."""
     module = importlib.import_module(f"{__package__}.{PROVIDERS[provider].jobs}")
-    found: type[JobApi] = module.Jobs
+    found: type[JobApi] = module.JOB_API
     return found
 
 

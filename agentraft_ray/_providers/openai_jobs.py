@@ -13,7 +13,7 @@ from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 from agentraft_ray._providers.openai import chat_request
 
-__all__ = ["Jobs", "parse_line"]
+__all__ = ["JOB_API", "OpenAIJobs", "parse_line"]
 
 _CHAT = "/v1/chat/completions"
 _LINE = b'{"custom_id":"%b","method":"POST","url":"/v1/chat/completions","body":%b}\n'
@@ -27,7 +27,7 @@ _OK = 200
 _INVALID = (400, 413, 422)
 
 
-class Jobs:
+class OpenAIJobs:
     """The `JobApi` of OpenAI. A job is a file of requests, and has its token as metadata."""
 
     def __init__(self, sdk: Any) -> None:
@@ -93,6 +93,9 @@ class Jobs:
             except Exception as error:
                 if not is_not_found(error):
                     raise
+
+
+JOB_API = OpenAIJobs
 
 
 def _file_name(token: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from agentraft_ray._providers.base import ProviderConfig
@@ -10,7 +10,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.file import File
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["PromptRequest", "text_of"]
+__all__ = ["PromptRequest", "RequestMaker", "text_of"]
 
 _DIGEST_BYTES = 16
 
@@ -37,3 +37,17 @@ class PromptRequest(NamedTuple):
         texts = *owner, *model, self.system, text_of(self.parts)
         encoded = (text.encode(errors="surrogatepass") for text in texts)
         return digest_of_parts(*encoded)[:_DIGEST_BYTES]
+
+
+class RequestMaker(NamedTuple):
+    """The parts of an `llm` step with which a batch prepares its requests outside a run.
+
+    Attributes:
+        config_of: Returns the settings of the requests to a model.
+        first_request: Returns the request that a first attempt would send.
+        has_max_tokens: Whether the author has set the output limit.
+    """
+
+    config_of: Callable[[str], ProviderConfig]
+    first_request: Callable[[StepContext], Awaitable[PromptRequest]]
+    has_max_tokens: bool

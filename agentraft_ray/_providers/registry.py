@@ -82,7 +82,7 @@ class Provider:
         marked_models: A pattern of the names of the models that accept marks for the prompt cache,
             or "" if no model does.
         file_limits: The limits on the files of a request. Where models differ, the higher limits.
-        jobs: The module in this package whose `Jobs` is the `JobApi`, or "" without batch jobs.
+        jobs: The module in this package whose `JOB_API` is a `JobApi`, or "" without batch jobs.
     """
 
     module: str

@@ -201,7 +201,8 @@ class BatchStatus:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain data for JSON."""
-        return asdict(self) | {"warnings": list(self.warnings)}
+        lists = {"warnings": list(self.warnings), "jobs": list(map(asdict, self.jobs))}
+        return asdict(self) | lists
 
     def _repr_html_(self) -> str:
         counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]

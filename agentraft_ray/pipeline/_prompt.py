@@ -11,8 +11,6 @@ from agentraft_ray._values.output_type import TypedFunction
 from agentraft_ray.pipeline._context import StepContext
 
 if TYPE_CHECKING:
-    from agentraft_ray._providers.base import ProviderConfig
-    from agentraft_ray._providers.prompt_request import PromptRequest
     from agentraft_ray._serving.settings import EngineSettings
 
 __all__ = [
@@ -105,11 +103,7 @@ class Prompt(TypedFunction):
     # Returns the `settings` of this prompt without such models, and with the given `model=`.
     pilot_settings: Callable[[str | None], Mapping[str, object]] = field(repr=False)
     id: str = field(repr=False)  # A digest of the template and the system prompt.
-    # Returns the settings of the requests to a model.
-    config_of: Callable[[str], ProviderConfig] = field(repr=False)
-    # Returns the request that a first attempt would send.
-    first_request: Callable[[StepContext], Awaitable[PromptRequest]] = field(repr=False)
-    has_max_tokens: bool = field(repr=False)  # Whether the author has set the output limit.
+    request_maker: object = field(repr=False)  # A `RequestMaker`, which is in a higher layer.
 
     def __post_init__(self) -> None:
         # Decorators and the fingerprints of child runs read these names.

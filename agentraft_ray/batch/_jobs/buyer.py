@@ -18,8 +18,8 @@ from agentraft_ray.batch._jobs.draft import JobDraft, Order
 from agentraft_ray.batch._jobs.faults import Patience, provider_fault
 from agentraft_ray.batch._jobs.ledger import JobLedger
 from agentraft_ray.batch._jobs.quoting import (
+    JobQuote,
     OutputSizes,
-    Quote,
     is_mostly_cached,
     job_config,
     quote_of,
@@ -70,7 +70,7 @@ class Buyer:
         if self._accepted_limit is None:
             self._accepted_limit = default if config.traits_key in loop_connections().traits else 0
 
-    async def quote(self, prompt: PromptRequest, start: SharedStart) -> Quote | None:
+    async def quote(self, prompt: PromptRequest, start: SharedStart) -> JobQuote | None:
         """Return a request for the job, or None if it should be live."""
         config = self._config
         try:

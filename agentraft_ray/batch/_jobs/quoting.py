@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["OutputSizes", "Quote", "is_mostly_cached", "job_config", "quote_of"]
+__all__ = ["JobQuote", "OutputSizes", "is_mostly_cached", "job_config", "quote_of"]
 
 _MAX_CACHED_SHARE = 0.5  # At 30% of hits in a job, a larger share is cheaper live.
 _MIN_LIMIT = 64
@@ -41,7 +41,7 @@ class OutputSizes(NamedTuple):
         return cls(max(sizes), int(statistics.median(sizes))) if sizes else cls()
 
 
-class Quote(NamedTuple):
+class JobQuote(NamedTuple):
     """A request as JSON, with its highest expected cost in a job and live."""
 
     body: bytes
@@ -57,7 +57,7 @@ def job_config(request: FirstRequest, longest: int, *, has_budget: bool) -> Prov
     config = request.config
     thinking = thinking_budget(config.options)
     limit = OutputLimit(config.max_tokens)
-    if not request.prompt.has_max_tokens:
+    if not request.maker.has_max_tokens:
         limit.tokens += thinking
         while limit.tokens < longest and limit.grow(0):
             pass
@@ -66,13 +66,15 @@ def job_config(request: FirstRequest, longest: int, *, has_budget: bool) -> Prov
     return replace(config, max_tokens=limit.tokens)
 
 
-def quote_of(config: ProviderConfig, system: str, user: Content, prices: PriceTable) -> Quote:
+def quote_of(config: ProviderConfig, system: str, user: Content, prices: PriceTable) -> JobQuote:
     """Return a request and its cost, if its prompt is dense and its reply reaches the limit."""
     text = system + text_in(user) + config.reply.schema_json
     tokens = len(text.encode(errors="replace")) // MIN_BYTES_PER_TOKEN + attached_tokens(user)
     usage = ModelUsage("", "", tokens, config.max_tokens)
     body = json.dumps(job_api(config.provider).body(config, system, user)).encode()
-    return Quote(body, cost_of(config, usage, prices), cost_of(config, usage, prices, in_job=False))
+    return JobQuote(
+        body, cost_of(config, usage, prices), cost_of(config, usage, prices, in_job=False)
+    )
 
 
 def is_mostly_cached(

@@ -14,13 +14,13 @@ from agentraft_ray._providers.prompt_request import PromptRequest
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.batch._jobs.buyer import Buyer
 from agentraft_ray.batch._jobs.draft import Order
-from agentraft_ray.batch._jobs.quoting import Quote
+from agentraft_ray.batch._jobs.quoting import JobQuote
 from agentraft_ray.batch._jobs.shared_starts import SharedStart, shared_starts
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import Entry, Head
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Need", "Round", "RowNeeds"]
+__all__ = ["Need", "PurchaseRound", "RowNeeds"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -42,7 +42,7 @@ class RowNeeds(NamedTuple):
     needs: list[Need]
 
 
-class Round:
+class PurchaseRound:
     """The orders that are placed before the next rows start.
 
     Args:
@@ -98,7 +98,7 @@ class Round:
         return starts
 
     async def _take_row(self, row: RowNeeds, starts: dict[bytes, SharedStart]) -> bool:
-        quoted: list[tuple[Need, Quote]] = []
+        quoted: list[tuple[Need, JobQuote]] = []
         for need in row.needs:
             quote = await need.buyer.quote(need.prompt, starts[need.digest])
             if quote is not None and self._is_allowed(quote):
@@ -115,7 +115,7 @@ class Round:
             self._has_submitted |= await need.buyer.buy(order, need.prompt, quote.body)
         return True
 
-    def _is_allowed(self, quote: Quote) -> bool:
+    def _is_allowed(self, quote: JobQuote) -> bool:
         """Return False if only a live request can be held to the budgets."""
         if self._limits.usd is not None and quote.in_job.usd is None:
             warn_once("Requests stay live, because the price of a job is unknown. Set prices=.")
@@ -123,7 +123,7 @@ class Round:
         prompt = Cost(quote.live.input_tokens, 0.0)
         return self._row_budget is None or shortfall(self._row_budget, FREE, prompt) is None
 
-    def _reserve_for(self, entry: Entry, quotes: Sequence[Quote]) -> Cost:
+    def _reserve_for(self, entry: Entry, quotes: Sequence[JobQuote]) -> Cost:
         """Return the cost of a row's orders, plus whatever else the largest row has needed."""
         paid = sum((reply.cost for reply in entry.replies), FREE)
         live = sum((quote.live for quote in quotes), paid)

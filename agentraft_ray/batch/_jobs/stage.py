@@ -20,7 +20,7 @@ from agentraft_ray.batch._jobs.faults import JobsStoppedError
 from agentraft_ray.batch._jobs.ledger import JobLedger
 from agentraft_ray.batch._jobs.quoting import OutputSizes
 from agentraft_ray.batch._jobs.repeats import NextRun, NextRuns
-from agentraft_ray.batch._jobs.rounds import Need, Round, RowNeeds
+from agentraft_ray.batch._jobs.rounds import Need, PurchaseRound, RowNeeds
 from agentraft_ray.batch._jobs.scratch import ScratchList
 from agentraft_ray.batch._jobs.steps import job_steps
 from agentraft_ray.batch._limits import check_canary, is_failing, pause
@@ -167,7 +167,9 @@ class JobStage:
         sizes = OutputSizes.of(await self._ended_rows())
         for buyer in self._buyers:
             buyer.prepare(sizes, len(self._buyers), has_budget=head.has_budget)
-        orders = Round(self._table.name, head, self._buyers, self._compiled.plan.policies.budget)
+        orders = PurchaseRound(
+            self._table.name, head, self._buyers, self._compiled.plan.policies.budget
+        )
         while not orders.is_full and (rows := await self._peek(blocks, CHUNK_ROWS)):
             self._hold(await orders.take(await self._needs_of(rows)), waiting)
             if not (orders.has_orders or head.jobs):  # Live rows need not wait for the whole input.
@@ -217,7 +219,7 @@ class JobStage:
                     ctx = StepContext(
                         task, run_id=run.run_id, step_name=request.step, sample=request.sample
                     )
-                    prompt = await request.prompt.first_request(ctx)
+                    prompt = await request.maker.first_request(ctx)
                     needs.append(Need(buyer, prompt, prompt.digest(request.declared, ctx)))
         except AgentRaftError:
             return []

@@ -10,6 +10,7 @@ from functools import cached_property
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.votes import standing
 from agentraft_ray._providers import PROVIDERS, ProviderConfig, base_url_in
+from agentraft_ray._providers.prompt_request import RequestMaker
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.identity import digest_of_parts
@@ -47,10 +48,16 @@ class FirstRequest:
     voter: str | None
     prompt: Prompt
 
+    @property
+    def maker(self) -> RequestMaker:
+        """The functions that build the request."""
+        assert isinstance(self.prompt.request_maker, RequestMaker)
+        return self.prompt.request_maker
+
     @cached_property
     def declared(self) -> ProviderConfig:
         """The settings of the request, as the prompt declares them."""
-        return self.prompt.config_of(self.model)
+        return self.maker.config_of(self.model)
 
     @cached_property
     def config(self) -> ProviderConfig:
