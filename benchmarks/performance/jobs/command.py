@@ -8,7 +8,7 @@ import tempfile
 
 import click
 
-from agentraft_ray import Step, llm, wrap
+from agentraft_ray import Price, Step, llm, wrap
 from agentraft_ray.batch import BatchStatus
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.testing.model_server import JobQueue, ModelServer, Reply
@@ -21,6 +21,7 @@ from benchmarks.harness.terminal import table
 _MAX_GROWTH = 1.2
 _FACTOR = 10
 _ROW_TEXT = "The parties agree on the terms that the annex lists. " * 15
+_PRICES = {"scripted": Price(input=0.1, output=0.5)}
 _POLL_S = 0.5
 _MIB = 2**20
 
@@ -59,7 +60,8 @@ async def _peak_bytes(url: str, rows: int, directory: str) -> int:
     step = Step("summary", llm("Summarize: {text}", model="openai:scripted", base_url=url))
     store = RedisCheckpointStore.embedded(directory)
     given = ({"id": number, "text": f"{number} {_ROW_TEXT}"} for number in range(rows + 1))
-    async with wrap(step, store=store, encryption_key=secrets.token_bytes(32)) as coordinator:
+    key = secrets.token_bytes(32)
+    async with wrap(step, store=store, encryption_key=key, prices=_PRICES) as coordinator:
         batch = coordinator.batch(given, name="jobs", id_column="id", canary=1, provider_jobs=True)
         waiting = 0
 
