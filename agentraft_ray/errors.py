@@ -336,6 +336,7 @@ class MaxRetriesExceeded(AgentRaftError):
         attempts: The number of attempts that ran.
         error_type: The `ErrorType` of the last rejection, or None.
         rejection: Who rejected the last output and why. It is set only if a reviewer did.
+        culprit: The check that rejected the last output, or the kind of the last error.
     """
 
     @property

@@ -414,7 +414,8 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
     spent = f"{view.cost.tokens:,} tokens, {price_text(view.cost)}"
     used = (
-        f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'rollback')}, {spent}, "
+        f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'discarded output')}, "
+        f"{spent}, "
         f"{view.cost.seconds:.1f} s of work"
     )
     printer.line(f"used      {used}")

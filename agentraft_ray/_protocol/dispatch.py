@@ -33,7 +33,13 @@ from agentraft_ray._protocol.records import (
     waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Poll, describe_unusable, needs_field_count, standing
+from agentraft_ray._protocol.votes import (
+    Poll,
+    describe_unusable,
+    missing_votes,
+    needs_field_count,
+    standing,
+)
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause, VerificationResult
 
@@ -85,7 +91,9 @@ def open_attempt(run: Run, step: int) -> None:
         why = "the step has failed, and needs a human's value"
         if state.history(step).has_abstained:
             why = f"the step needs a human's value: {state.history(step).message}"
-        attempt.waits_for = Wait("approval", run.plan.name(step), why, cause="rejected")
+        attempt.waits_for = Wait(
+            "approval", run.plan.name(step), why, cause="rejected", culprit=state.culprit(step)
+        )
     elif state.exhausted(step) and not state.of(step).is_recalled:
         _fail_exhausted(run, step)
     elif proposal := state.of(step).proposal:
@@ -129,6 +137,7 @@ def _fail_exhausted(run: Run, step: int) -> None:
         message,
         attempts=history.attempts_ended,
         error_type=history.error_type or None,
+        culprit=history.culprit,
         **review,
     )
 
@@ -463,10 +472,18 @@ def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> N
         fail_attempt(run, attempt, FailureCause.ABSTAINED, describe_unusable(drawn)[0], False)
     else:
         failed = next((record for record in reversed(drawn) if record.error), None)
-        summary = f"no output led the vote by {stage.margin} after {len(drawn)} samples"
-        message = "; ".join([summary, *describe_unusable(drawn)])
-        traceback = failed.traceback if failed else ""
-        fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
+        reasons = describe_unusable(drawn)
+        if any(record.key for record in drawn):
+            reasons.insert(0, f"no lead of {stage.margin} votes after {len(drawn)} samples")
+        fail_attempt(
+            run,
+            attempt,
+            FailureCause.NO_MAJORITY,
+            "; ".join(reasons),
+            False,
+            failed.traceback if failed else "",
+            culprit=missing_votes(drawn),
+        )
 
 
 def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
@@ -561,6 +578,7 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         event.traceback,
         event.outage,
         event.causes,
+        event.culprit,
     )
 
 
@@ -628,6 +646,7 @@ def fail_attempt(
     traceback: str = "",
     service_outage: Outage | None = None,
     causes: tuple[bytes, ...] = (),
+    culprit: str = "",
 ) -> None:
     """Record an attempt that produced no output. The step is retried if it has retries left."""
     # The cost of samples that still run is unknown.
@@ -657,5 +676,6 @@ def fail_attempt(
             run.now,
             traceback,
             service_outage,
+            culprit,
         )
     )

@@ -13,7 +13,7 @@ from agentraft_ray._protocol.answers import MODEL_SEPARATOR
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray._protocol.history import REPEAT_NOTICE
+from agentraft_ray._protocol.history import MEMORY, REPEAT_NOTICE
 from agentraft_ray._protocol.messages import (
     ComputeKeys,
     KeysReturned,
@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     BLAME,
     HUMAN,
     AttemptRejected,
+    CandidateFinding,
     Certificate,
     DecisionApplied,
     HumanDecision,
@@ -37,8 +38,14 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Candidate, Poll, describe_unusable
-from agentraft_ray._util.verdicts import COULD_NOT_RUN, describe_findings, finding_id, with_findings
+from agentraft_ray._protocol.votes import Candidate, Poll, describe_unusable, missing_votes
+from agentraft_ray._util.verdicts import (
+    COULD_NOT_RUN,
+    describe_findings,
+    finding_id,
+    plain_name,
+    with_findings,
+)
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
@@ -73,13 +80,14 @@ __all__ = [
 ]
 
 
-_MEMORY = "memory"  # the verifier name for a repeated output whose finding still holds
 _MAX_DETAIL_CHARS = 500
 _MAX_NAMED_FIELDS = 5
 _MAX_ERROR_CHARS = 300
 # Jitter keeps runs that wait for the same verifier from all retrying at the same moment.
 _JITTER_SHARE = 0.1
 _MAX_JITTER_S = 10.0
+
+_Findings = dict[bytes, CandidateFinding | None]  # By the digest of each checked candidate.
 
 
 def verify(run: Run, attempt: Attempt) -> None:
@@ -100,7 +108,7 @@ def verify(run: Run, attempt: Attempt) -> None:
     before = state.rejected_before(step, output, attempt.sample)
     standing = [it for it in before if it.recheck != "always"]
     if standing:
-        verdict = _repeated([it for it in standing if it.certificate.verifier != _MEMORY][-1])
+        verdict = _repeated([it for it in standing if it.certificate.verifier != MEMORY][-1])
         verdict = replace(verdict, is_fact=any(it.is_fact for it in standing))
         if len(standing) > 1 or attempt.spec.voters or verdict.verifier.startswith(HUMAN):
             _collect(run, attempt, "checks", partial(_settle_repeat, verdict))
@@ -431,7 +439,7 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
         _check_candidates(run, attempt, {})
 
 
-def _check_candidates(run: Run, attempt: Attempt, findings: dict[bytes, str]) -> None:
+def _check_candidates(run: Run, attempt: Attempt, findings: _Findings) -> None:
     """Run the checks on the next candidate that has no entry in `findings`, or begin the wait."""
     poll = run.state.poll(attempt.step)
     for candidate in poll.candidates():
@@ -439,21 +447,25 @@ def _check_candidates(run: Run, attempt: Attempt, findings: dict[bytes, str]) ->
             then = partial(_candidate_checked, findings, candidate)
             _collect(run, attempt, "checks", then, candidate)
             return
-    _propose_candidates(run, attempt, poll, {key: it for key, it in findings.items() if it})
+    _propose_candidates(run, attempt, poll, findings)
 
 
 def _candidate_checked(
-    findings: dict[bytes, str],
+    findings: _Findings,
     candidate: Candidate,
     run: Run,
     attempt: Attempt,
     found: VerificationResult | None,
 ) -> None:
-    text = "" if found is None else describe_findings(found)
-    _check_candidates(run, attempt, findings | {candidate.output.digest: text})
+    finding = None
+    if found is not None:
+        assert found.kind is not None
+        check = plain_name(found.verifier)
+        finding = CandidateFinding(check, found.kind.value, describe_findings(found))
+    _check_candidates(run, attempt, findings | {candidate.output.digest: finding})
 
 
-def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[bytes, str]) -> None:
+def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: _Findings) -> None:
     candidates = poll.candidates()
     attempt.is_held = bool(run.state.decisions.of(attempt.step))
     reasoning = f"{len(candidates)} candidate{'s' if len(candidates) > 1 else ''} to pick from"
@@ -470,11 +482,12 @@ def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[b
     if count is not None and count.problem:
         reasoning += f"; {count.problem}"
     for candidate in candidates:
-        if finding := findings.get(candidate.output.digest, candidate.finding):
-            reasoning += f"; the output of {candidate.first.name} did not pass ({finding})"
+        if finding := findings.get(candidate.output.digest) or candidate.finding:
+            reasoning += f"; {finding.about(candidate.first.name)}"
     is_retryable = not run.state.history(attempt.step).was_doubted
     verdict = VerificationResult.abstain(reasoning, verifier="vote", is_retryable=is_retryable)
-    _propose(run, attempt, _certify_attempt(run, attempt, verdict), tuple(findings.items()))
+    found = tuple((output, finding) for output, finding in findings.items() if finding)
+    _propose(run, attempt, _certify_attempt(run, attempt, verdict), found)
 
 
 def propose_again(run: Run, attempt: Attempt) -> None:
@@ -740,7 +753,7 @@ def _from_memory(verdict: VerificationResult) -> VerificationResult:
         verdict.error_type,
         hint=f"{REPEAT_NOTICE} {before}".rstrip(),
         reasoning=f"the same output was rejected before: {verdict.reasoning or before}",
-        verifier=_MEMORY,
+        verifier=MEMORY,
         evidence=verdict.evidence,
         is_fact=verdict.is_fact,
         is_judged=verdict.is_judged,
@@ -853,7 +866,7 @@ def _propose(
     run: Run,
     attempt: Attempt,
     certificate: Certificate,
-    candidate_findings: tuple[tuple[bytes, str], ...] = (),
+    candidate_findings: tuple[tuple[bytes, CandidateFinding], ...] = (),
 ) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
@@ -870,13 +883,13 @@ def _propose(
         _await_approval(run, attempt)
     else:
         name = run.plan.name(attempt.step)
-        verifier = certificate.verifier
+        verifier = plain_name(certificate.verifier)
         remedy = "Pick a candidate" if certificate.is_disagreement else "Review the output"
         reason = _undecided_reason(run, certificate)
-        fields = {}
+        fields: dict[str, object] = {"culprit": run.state.culprit(attempt.step)}
         if not certificate.is_retryable:  # A parent step may show this error to its model.
             reason = f"{verifier} did not pass the output"
-            fields = {"is_exhausted": True}
+            fields["is_exhausted"] = True
         why = (
             f"step {name!r}: {reason}; on_undecided='fail' does not allow waiting for a human. "
             f"{remedy}, or retry the run."
@@ -904,7 +917,14 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
         why,
         cause="" if cause == "approval" else cause,
         error=COULD_NOT_RUN if attempt.certificate.kind == "fault" else "",
+        culprit=run.state.culprit(attempt.step),
     )
+
+
+def _vote_summary(poll: Poll) -> str:
+    if poll.has_only_abstentions:
+        return "the model abstained"
+    return "a vote is missing" if missing_votes(poll.last_stage) else "the voters did not agree"
 
 
 def _undecided_reason(run: Run, certificate: Certificate) -> str:
@@ -914,29 +934,29 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     finding = remarks.reasoning or ("" if is_generic else remarks.hint)
     is_repeat = run.state.rejected_before(certificate.step, certificate.output, certificate.sample)
     is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
+    verifier = plain_name(certificate.verifier)
     if certificate.is_disagreement:
-        has_abstained = run.state.poll(certificate.step).has_only_abstentions
-        summary = "the model abstained" if has_abstained else "the voters did not agree"
+        summary = _vote_summary(run.state.poll(certificate.step))
         remarks_text = remarks.reasoning
         if edit := run.state.of(certificate.step).invalid_edit:
             remarks_text += f"; invalid edit: {edit.problem}"
     elif certificate.kind == "fault":
-        summary = certificate.verifier
+        summary = verifier
         remarks_text = finding
     elif certificate.is_blame:
-        summary = f"blamed by {certificate.verifier.removeprefix(BLAME)}"
+        summary = f"blamed by {verifier.removeprefix(BLAME)}"
         remarks_text = finding
     elif certificate.kind == "reject" and run.state.of(certificate.step).original:
-        summary = f"{certificate.verifier} rejected the edit"
+        summary = f"{verifier} rejected the edit"
         remarks_text = finding
     elif certificate.kind == "reject" and is_chosen and not is_repeat:
-        summary = f"{certificate.verifier} rejected the chosen output"
+        summary = f"{verifier} rejected the chosen output"
         remarks_text = finding
     elif certificate.kind == "reject" and not is_repeat:
-        summary = f"{certificate.verifier} rejected the output"
+        summary = f"{verifier} rejected the output"
         remarks_text = finding
     elif certificate.kind == "reject":
-        summary = f"the step returned the same output after {certificate.verifier} rejected it"
+        summary = f"the step returned the same output after {verifier} rejected it"
         remarks_text = finding
     else:
         summary = "the verifier abstained"

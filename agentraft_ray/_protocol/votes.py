@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 from agentraft_ray._protocol.plan import Stage, StepSpec
 from agentraft_ray._protocol.records import (
+    CandidateFinding,
     FieldsCounted,
     Payload,
     SampleKept,
@@ -23,7 +24,15 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.trace import TraceEntry, reused_entries
 
-__all__ = ["Candidate", "Poll", "Standing", "describe_unusable", "needs_field_count", "standing"]
+__all__ = [
+    "Candidate",
+    "Poll",
+    "Standing",
+    "describe_unusable",
+    "missing_votes",
+    "needs_field_count",
+    "standing",
+]
 
 _MAX_ERRORS = 5
 
@@ -90,6 +99,15 @@ def describe_unusable(samples: Sequence[SampleRecorded], max_chars: int = 2_000)
     ]
 
 
+def missing_votes(samples: Sequence[SampleRecorded]) -> str:
+    """Name the voters that have failed to give a usable answer, or return ""."""
+    unusable = [record for record in samples if record.key is None and not record.has_abstained]
+    if not unusable:
+        return ""
+    voters = sorted({record.voter for record in unusable if record.voter})
+    return f"no vote from {', '.join(voters)}" if voters else "no vote"
+
+
 @dataclass(slots=True)
 class Candidate:
     """One distinct output of a step's samples.
@@ -97,13 +115,13 @@ class Candidate:
     Attributes:
         first: The first sample that returned the output.
         calls: The calls of that sample.
-        finding: A verifier's reason for not passing the output, or "".
+        finding: A verifier's reason for not passing the output, or None.
     """
 
     output: Payload
     first: SampleRecorded
     calls: list[TraceEntry]
-    finding: str = ""
+    finding: CandidateFinding | None = None
 
     @property
     def id(self) -> str:
@@ -145,6 +163,22 @@ class Poll:
     def has_only_abstentions(self) -> bool:
         """Whether there are samples, and every voter has abstained."""
         return bool(self.samples) and all(record.has_abstained for record in self.samples)
+
+    @property
+    def last_stage(self) -> list[SampleRecorded]:
+        """The samples of the last stage that ran."""
+        return [it for it in self.samples if it.attempt == self.samples[-1].attempt]
+
+    @property
+    def culprit(self) -> str:
+        """The `Wait.culprit` of a vote without a winner. A broken voter needs a repair first."""
+        if missing := missing_votes(self.last_stage):
+            return missing
+        if checks := {it.finding.check for it in self.outputs.values() if it.finding}:
+            return "+".join(sorted(checks))
+        return (
+            "abstained" if all(it.has_abstained for it in self.last_stage) else "different answers"
+        )
 
     def calls_of_unusable(self, attempt: int) -> tuple[int, ...]:
         """Return the log positions of the calls of an attempt's samples that have cast no vote."""

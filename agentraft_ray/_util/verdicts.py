@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -25,6 +26,7 @@ __all__ = [
     "finding_id",
     "merged",
     "plain_answer",
+    "plain_name",
     "with_findings",
 ]
 
@@ -32,6 +34,20 @@ COULD_NOT_RUN = "could not run"
 DOUBT = "doubt"
 """The kind of finding of a rejection or abstention that is not retryable."""
 _PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
+# The prefixes of a step's own verifier and of panels with default names.
+_COMPOSITION = re.compile(r"(?<![^+:(])(?:(?:step|all-of|quorum):)+")
+_UNNAMED_PANEL = re.compile(r"(?<![^+:(])all-of(?![^+)])")
+_COUNT = re.compile(r"(?<![^+:(])\d+ of \d+(?![^+)])")
+
+
+def plain_name(verifier: str) -> str:
+    """Return the name of a verdict's verifier for a reader, without the way it was composed.
+
+    >>> plain_name("rules-l1+step:all-of:mentions_card"), plain_name("step:all-of:4 of 5")
+    ('rules-l1+mentions_card', '4 of 5 checks')
+    """
+    name = _COMPOSITION.sub("", verifier)
+    return _COUNT.sub(r"\g<0> checks", _UNNAMED_PANEL.sub("checks", name))
 
 
 def plain_answer(answer: Any) -> Any:
@@ -121,11 +137,12 @@ def describe_findings(verdict: VerificationResult) -> str:
     """Return a verdict's findings for a reviewer, each with the name of its verifier."""
     if len(verdict.findings) > 1:
         return verdict.reasoning
+    name = plain_name(verdict.verifier)
     if verdict.kind is VerdictKind.FAULT and COULD_NOT_RUN not in verdict.reasoning:
-        return f"{verdict.verifier} {COULD_NOT_RUN}: {verdict.reasoning}"
+        return f"{name} {COULD_NOT_RUN}: {verdict.reasoning}"
     if verdict.passed:
-        return verdict.reasoning and f"{verdict.verifier}: {verdict.reasoning}"
-    return f"{verdict.verifier}: {verdict.reasoning or verdict.hint or 'no reason was given'}"
+        return verdict.reasoning and f"{name}: {verdict.reasoning}"
+    return f"{name}: {verdict.reasoning or verdict.hint or 'no reason was given'}"
 
 
 def _showing(verdict: VerificationResult, shown: list[VerificationResult]) -> VerificationResult:

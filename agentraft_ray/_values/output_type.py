@@ -13,6 +13,7 @@ import functools
 import inspect
 import json
 import logging
+import re
 import sys
 import types
 import typing
@@ -52,6 +53,7 @@ from agentraft_ray._values.shapes import Shape, shape_of_type
 from agentraft_ray._values.validation import Source, TypeValidator
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 
+_LONG_LITERAL = re.compile(r"(Literal\[(?:[^],]*, ){3})[^]]{80,}]")
 _CONTAINERS = {list, dict, tuple, abc.Sequence, abc.Mapping, types.UnionType, typing.Union}
 _log = logging.getLogger("agentraft_ray")
 _PLAIN = frozenset((str, int, float, bool, bytes))
@@ -349,7 +351,7 @@ class OutputType:
             except TypeMismatch as mismatch:
                 if self.votes:
                     raise OutputNotEncodable(
-                        "the output does not match the declared type "
+                        "it does not match the declared type "
                         f"{format_annotation(self.annotation)}: {mismatch}",
                         field="output",
                     ) from None
@@ -513,11 +515,9 @@ def format_annotation(annotation: Any) -> str:
     holder = types.SimpleNamespace(__annotations__={"it": annotation})
     with contextlib.suppress(NameError, TypeError):
         annotation = typing.get_type_hints(holder)["it"]
-    return (
-        annotation.__qualname__
-        if isinstance(annotation, type)
-        else str(annotation).replace("typing.", "")
-    )
+    if isinstance(annotation, type):
+        return annotation.__qualname__
+    return _LONG_LITERAL.sub(r"\1...]", str(annotation).replace("typing.", ""))
 
 
 def _fingerprint_text(annotation: Any, *, in_union: bool = False) -> str:

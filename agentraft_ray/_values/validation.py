@@ -16,6 +16,7 @@ import contextlib
 import copy
 import datetime as dt
 import decimal
+import difflib
 import enum
 import functools
 import ipaddress
@@ -123,6 +124,9 @@ Converter = Callable[[Any], Any]
 _OF_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID, decimal.Decimal)
 _OF_ANY_TEXT = (pathlib.PurePath, ipaddress._IPAddressBase)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
+_MAX_LISTED_OPTIONS = 20
+_SIMILAR_OPTIONS = 5
+_MAX_COMPARED_CHARS = 100
 _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex, float, int)}
 
 
@@ -702,8 +706,6 @@ def _exactly(only: Any) -> Converter:
 
 
 def _literal(options: Sequence[Any]) -> Converter:
-    expected = "one of " + ", ".join(map(repr, options))
-
     def validate(value: Any) -> Any:
         for option in options:
             if option == value and type(option) is type(value):
@@ -713,9 +715,19 @@ def _literal(options: Sequence[Any]) -> Converter:
         ]
         if converted:
             return converted[0]
-        raise TypeMismatch(("", f"expected {expected}"))
+        raise _not_among(options, value)
 
     return validate
+
+
+def _not_among(options: Sequence[Any], value: Any) -> TypeMismatch:
+    """Return the mismatch of an unknown value. Of many options, it lists the most similar ones."""
+    texts = list(map(repr, options))
+    if len(texts) <= _MAX_LISTED_OPTIONS:
+        return TypeMismatch(("", f"expected one of {', '.join(texts)}"))
+    given = repr(value[:_MAX_COMPARED_CHARS]) if isinstance(value, str) else ""
+    similar = difflib.get_close_matches(given, texts, _SIMILAR_OPTIONS, cutoff=0)
+    return TypeMismatch(("", f"expected one of {len(texts)} values, such as {', '.join(similar)}"))
 
 
 def _leaf(kind: type, is_data: bool) -> Converter:
@@ -753,9 +765,7 @@ def _of_data(kind: Any, value: Any) -> Any:
         raise TypeMismatch(("", str(error).replace("`", ""))) from None
     except (ValueError, TypeError):
         if issubclass(kind, enum.Enum):
-            raise TypeMismatch(
-                ("", f"expected one of {', '.join(repr(member.value) for member in kind)}")
-            ) from None
+            raise _not_among([member.value for member in kind], value) from None
     raise _unexpected(_named(kind), value)
 
 

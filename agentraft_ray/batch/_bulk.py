@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agentraft_ray._protocol.records import Wait
+from agentraft_ray._protocol.records import Wait, with_culprit
+from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._util.verdicts import COULD_NOT_RUN
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import AgentRaftError
@@ -18,18 +19,20 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
     waits = [wait for wait in await client.waits(run_id) if wait.about in ("output", "running")]
     if cause is None:
         return waits
-    has_children = any(wait.run_id != run_id for wait in waits)
-    parked = (await client.logs.fold(run_id)).parked or () if has_children else ()
+    state = await client.logs.fold(run_id)
 
     def has_cause(wait: WaitView) -> bool:
         is_start = wait.about == "running"
         if wait.run_id == run_id:
             label = Wait("approval", wait.step, is_start=is_start).detail
             own = f"{wait.cause}:{label}"
-            return cause in (own, f"{own}: {COULD_NOT_RUN}", f"OutputUndecided:{label}")
+            found = find_wait(state, wait.id)
+            culprit = "" if found is None or is_start else state.culprit(found.step)
+            forms = (own, f"{own}: {COULD_NOT_RUN}", f"OutputUndecided:{label}")
+            return any(cause == with_culprit(form, culprit) for form in forms)
         return any(
             outer.summary == cause and outer.children[-1:] == ((wait.run_id, wait.step),)
-            for outer in parked
+            for outer in state.parked or ()
             if (outer.cause or outer.kind, outer.is_start) == (wait.cause, is_start)
         )
 

@@ -19,10 +19,12 @@ from agentraft_ray._engine.budgets.account import Account, batch_account, larger
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray.batch._fall_watch import note_repair, watch_for_fall
 from agentraft_ray.batch._results import PauseKind
 from agentraft_ray.batch._stage_watch import watch_stages
 from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.checkpoint._batches.counters import NOTHING, RATE_ROWS, Amount
+from agentraft_ray.checkpoint._batches.course import Ending
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.limits import Budget
@@ -172,6 +174,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
     if old.is_in_review:
         _start_turn(head, new)
     turn = head.end_turn(new.position, new.turn, mark)
+    _note_course(head, old, new, mark)
     if mark in (Mark.FAILED, Mark.UNDECIDED):
         head.last_failure = new.reason
     if mark is not Mark.OPEN:
@@ -200,6 +203,21 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
         _check_canary(head)
     elif turn is not None and (excess := _excess(head, turn, mark)):
         pause(head, "failure_rate", f"{excess}. {_advice(head)}", head.last_failure)
+
+
+def _note_course(head: Head, old: Entry, new: Entry, mark: Mark) -> None:
+    """Add a row that has run to the course of the batch, and watch the share of rows that pass."""
+    if mark is Mark.PASSED or new.status == "cancelled":
+        note_repair(head, new.position)
+    if old.status != "running" or new.status in ("pending", "cancelled"):
+        return
+    if mark is Mark.OPEN and not new.needs_decision:  # The row was interrupted.
+        return
+    ending: Ending = "failed" if new.status == "failed" else "waiting"
+    is_first = not old.turn
+    head.note_ending(new.position, "passed" if mark is Mark.PASSED else ending, is_first=is_first)
+    if is_first:
+        watch_for_fall(head, new.position)
 
 
 def _count_disputes(head: Head, texts: Collection[str]) -> None:

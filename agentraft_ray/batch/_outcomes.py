@@ -8,7 +8,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
     describe_waits,
     waits_only_for_humans,
+    with_culprit,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
@@ -39,7 +40,14 @@ from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
-from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    LogCorrupted,
+    MaxRetriesExceeded,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
@@ -79,6 +87,7 @@ class Cause(TypedDict):
     cause_kind: str
     cause: str
     reason: str
+    culprit: NotRequired[str]
 
 
 @dataclass(frozen=True)
@@ -269,8 +278,9 @@ def is_unchecked_correction(decision: HumanDecision) -> bool:
 
 
 def _result_cause(result: RunResult) -> Cause:
-    cause = _cause_of(result)
-    reason = result.error or ""
+    culprit = result.error_fields.get("culprit", "")
+    cause = with_culprit(_cause_of(result), culprit)
+    reason = (result.error or "").removeprefix(f"{MaxRetriesExceeded.__name__}: ")
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
         cause = f"RejectedByReviewer:{step}"
@@ -278,25 +288,26 @@ def _result_cause(result: RunResult) -> Cause:
     if result.success and (kept := [effect for effect in result.effects if effect.is_kept]):
         calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
         reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
-    return Cause(cause_kind=cause and result.error_kind, cause=cause, reason=_short(reason))
+    kind = cause and result.error_kind
+    return Cause(cause_kind=kind, cause=cause, reason=_short(reason), culprit=culprit)
 
 
 def _cause_of(result: RunResult) -> str:
     if result.status in ("succeeded", "running"):
         return ""
-    error_type = result.error_fields.get("error_type")
-    return ":".join(
-        filter(
-            None,
-            [result.error_kind, result.error_fields.get("step"), error_type and error_type.value],
-        )
-    )
+    is_exhausted = result.error_kind == MaxRetriesExceeded.__name__
+    kind = "failed" if is_exhausted else result.error_kind
+    return ":".join(filter(None, [kind, result.error_fields.get("step")]))
 
 
 def wait_cause(waits: Sequence[Wait]) -> Cause:
     """Return the cause of a row that waits."""
-    reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
-    return Cause(cause_kind=waits[0].kind, cause=waits[0].summary, reason=reason)
+    first, *others = waits
+    if first.cause and not first.children and not others:
+        reason = _short(f"Step {first.step!r} needs review: {first.message}")
+    else:
+        reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
+    return Cause(cause_kind=first.kind, cause=first.summary, reason=reason, culprit=first.culprit)
 
 
 def error_cause(error: AgentRaftError) -> Cause:

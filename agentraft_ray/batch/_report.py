@@ -136,6 +136,16 @@ class BatchReport:
         """Show the report in a notebook as it is printed."""
         printer.text(str(self))
 
+    def _total_lines(self) -> Iterator[str]:
+        if self.blocked_actions:
+            yield f"  Blocked actions: {self.blocked_actions:,}"
+        if self.extra_cost.tokens or self.extra_cost.usd != 0:
+            yield f"  Extra cost: {cost_text(self.extra_cost)}"
+        if self.cached_share is not None:
+            yield f"  Input read from the prompt cache: {self.cached_share:.0%}"
+        if self.redrawn:
+            yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
+
     def _lines(self) -> Iterator[str]:
         yield "Verification:"
         width = len(f"{self.rows:,}")
@@ -144,12 +154,7 @@ class BatchReport:
             if number:
                 detail = f" ({repairs})" if outcome == "corrected" else ""
                 yield f"  {number:>{width},} {outcome.replace('_', ' ')}{detail}"
-        yield f"  Blocked actions: {self.blocked_actions:,}"
-        yield f"  Extra cost: {cost_text(self.extra_cost)}"
-        if self.cached_share is not None:
-            yield f"  Input read from the prompt cache: {self.cached_share:.0%}"
-        if self.redrawn:
-            yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
+        yield from self._total_lines()
         before = self.without_verification
         after = self.with_verification
         if before is None or after is None:

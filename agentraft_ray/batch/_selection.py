@@ -32,7 +32,7 @@ class RowFilter(TypedDict, total=False):
         ids: Values of the id column. Methods that change rows raise `InvalidConfig` for an
             unknown id; methods that read rows skip it.
         positions: Values of `BatchRow.position`.
-        cause: A value of `BatchRow.cause`.
+        cause: A value of `BatchRow.cause`. Without the part in brackets, it selects all checks.
         outcome: A key of `BatchStatus.outcomes`.
         blocked: Whether the row has a blocked action.
         changed: A value of `BatchRow.input_changed`.
@@ -65,11 +65,12 @@ class Selection:
     async def matches(self, entry: Entry) -> bool:
         """Return True if a row is selected."""
         filters = self.filters
-        where = self.filters.get("where")
+        where = filters.get("where")
+        cause = filters.get("cause")
         return (
             entry.status in self.statuses
             and (self.positions is None or entry.position in self.positions)
-            and filters.get("cause") in (None, entry.cause)
+            and (cause is None or entry.has_cause(cause))
             and filters.get("outcome") in (None, entry.outcome)
             and filters.get("blocked") in (None, entry.blocked > 0)
             and filters.get("changed") in (None, entry.input_changed)

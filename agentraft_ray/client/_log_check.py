@@ -34,6 +34,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.stored_format import FORMAT, other_format
+from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.checkpoint._encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, payloads_of
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -204,7 +205,7 @@ class _Findings:
         self.counts[type(record).__name__] += 1
         # A commit without a passing verdict was approved by a human.
         if isinstance(record, StepCommitted) and record.certificate.passed:
-            self.verdicts[record.certificate.verifier] += 1
+            self.verdicts[plain_name(record.certificate.verifier)] += 1
         elif (
             isinstance(record, CommandTaken)
             and record.applied

@@ -16,6 +16,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import Dispute, Draft
 from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -123,6 +124,7 @@ class ReviewEntry:
         wait: The wait.
         pipeline: The name of the waiting run's pipeline.
         goal: The goal of its task. It is abbreviated, except in a `ReviewItem`.
+        text: The start of the longest text among its inputs, or "".
         batch: The name of the batch that the run or its parent belongs to.
         row_id: The id of the row in that batch.
         started_at: When the run was submitted, in seconds since the epoch.
@@ -135,6 +137,7 @@ class ReviewEntry:
     wait: WaitView
     pipeline: str
     goal: str
+    text: str
     batch: str | None
     row_id: str | None
     started_at: float
@@ -201,6 +204,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         wait=view,
         pipeline=state.plan.spec.name,
         goal=abbreviated(state.task.goal),
+        text=abbreviated(_longest_text(state.task.inputs)),
         batch=batch_of(state.run_id) or None,
         row_id=(await row_ids(logs, [state.run_id])).get(state.run_id),
         started_at=state.admitted_at,
@@ -263,7 +267,7 @@ async def review_item(
                     output=decode_output(data),
                     voters=voters,
                     is_usable=item.first.key is not None,
-                    finding=item.finding,
+                    finding=item.finding.text if item.finding else "",
                     shown=shown,
                 )
                 for (item, data, voters), shown in zip(votes, compared, strict=True)
@@ -298,6 +302,12 @@ async def review_item(
         )
 
     return await runtime_threads.run(formatted)
+
+
+def _longest_text(inputs: bytes) -> str:
+    fields = fields_of(decode_output(inputs)) or {}
+    texts = [value for value in fields.values() if isinstance(value, str)]
+    return max(texts, key=len, default="").encode(errors="backslashreplace").decode()
 
 
 def _notes(state: RunState, step: int) -> tuple[str, ...]:

@@ -26,6 +26,8 @@ from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, Row
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._row_reading import row_of
+from agentraft_ray.checkpoint._batches.counters import Amount
+from agentraft_ray.checkpoint._batches.course import ENDINGS, Period
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._accepted import Offer
@@ -36,6 +38,7 @@ __all__ = [
     "BatchPages",
     "CauseGroup",
     "CausePage",
+    "CoursePage",
     "RowPage",
     "RowSort",
     "RowView",
@@ -78,7 +81,8 @@ class RowView(_CopiedFields):  # type: ignore[misc, valid-type]
     shortened text, or are null if unavailable. A value without fields, such as a string, appears
     under the key "". For a waiting row, `output` is the output that awaits approval, and `digest`
     is the id of that wait, or of a step start.
-    `disputed` names the fields of `output` on which the voters did not agree.
+    `disputed` names the fields of `output` on which the voters did not agree. `earlier_step` names
+    the step of a waiting output that is not the row's result.
     """
 
     outcome: RowOutcome
@@ -87,6 +91,7 @@ class RowView(_CopiedFields):  # type: ignore[misc, valid-type]
     answer: dict[str, str] | None
     inputs: dict[str, str] | None = None
     output: dict[str, str] | None = None
+    earlier_step: str | None = None
     digest: str | None = None
     disputed: list[str] = Field(default_factory=list)
 
@@ -114,6 +119,28 @@ class CausePage(BaseModel):
     other_rows: int
 
 
+class PeriodView(BaseModel):
+    """Rows that have ended one after another. A row that runs again counts again.
+
+    A row that only needs a routine approval or an answer has `passed`. `seconds` omits the time in
+    which no process ran the batch. `ended_at` is in seconds since the epoch.
+    """
+
+    passed: int
+    waiting: int
+    failed: int
+    ended_at: float
+    seconds: float
+    tokens: int
+    usd_at_least: float
+
+
+class CoursePage(BaseModel):
+    """Up to 64 periods, oldest first. All but the last have the same number of rows."""
+
+    periods: list[PeriodView]
+
+
 class BatchPages(AsyncBatch):
     """A batch with the paginated queries that the HTTP API needs."""
 
@@ -129,6 +156,11 @@ class BatchPages(AsyncBatch):
             return wait_ids
 
         return await table.transact(store)
+
+    async def course_page(self) -> CoursePage:
+        """Return the outcomes, duration and cost of the rows, in the order in which they ended."""
+        head = await BatchTable(self._client.logs, self.name).head()
+        return CoursePage(periods=[_period_view(it) for it in head.course.periods if any(it.rows)])
 
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""
@@ -268,6 +300,18 @@ class BatchPages(AsyncBatch):
                 state = await logs.fold(wait.run_id)
                 if wait.about == "output" and (found := find_wait(state, wait.id)):
                     _add_offer(row, await Offer.read(logs, state, found))
+                    if wait.run_id != row.run_id or found.step < state.plan.size - 1:
+                        row.earlier_step = wait.step
+
+
+def _period_view(period: Period) -> PeriodView:
+    return PeriodView(
+        **dict(zip(ENDINGS, period.rows, strict=True)),
+        ended_at=period.ended_at,
+        seconds=period.seconds,
+        tokens=period.tokens,
+        usd_at_least=Amount(nano_usd=period.nano_usd).usd_at_least,
+    )
 
 
 def _add_offer(row: RowView, offer: Offer) -> None:

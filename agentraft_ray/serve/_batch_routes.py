@@ -31,7 +31,7 @@ from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
-from agentraft_ray.serve._batch_pages import BatchPages, CausePage, RowPage, RowSort
+from agentraft_ray.serve._batch_pages import BatchPages, CausePage, CoursePage, RowPage, RowSort
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -158,6 +158,35 @@ async def get_batch(
 async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
     return await batch.cause_page()
+
+
+@batch_router.get("/{name}/course", response_model=CoursePage, responses=problems(404))
+async def get_batch_course(_: Reader, batch: NamedBatch) -> CoursePage:
+    """Return the outcomes, throughput and cost of a batch over time."""
+    return await batch.course_page()
+
+
+@batch_router.post("/{name}/pause", response_model=BatchStatus, responses=problems(404))
+async def pause_batch(principal: Operator, batch: NamedBatch) -> BatchStatus:
+    """Stop starting rows in all processes. The rows in progress end, and then `run` returns."""
+    check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+    await batch.pause(f"The batch was paused by {principal.name}.")
+    return await batch.status(refresh=False)
+
+
+@batch_router.post("/{name}/unpause", response_model=BatchStatus, responses=problems(404, 409))
+async def unpause_batch(principal: Operator, batch: NamedBatch) -> BatchStatus:
+    """End a pause that was requested. The server starts no rows.
+
+    Callers of `process` and `map_dataset` continue with their next block. A program whose `run` has
+    returned must run again, which also ends a pause by a limit such as the budget.
+    """
+    status = await batch.status(refresh=False)
+    check_pipeline_access(principal, status.pipeline)
+    if status.pause_kind not in (None, "manual"):
+        raise Refusal(409, "conflict", f"A limit has paused the batch. {status.redacted_reason}")
+    await batch.unpause()
+    return await batch.status(refresh=False)
 
 
 _TABLE_TYPES = {

@@ -145,6 +145,8 @@ def with_differences(field: FormField, versions: Sequence[FormField]) -> FormFie
             for part in field.parts
         )
         return replace(field, parts=tuple(parts))
+    if field.options:  # Classes are equal or different as a whole.
+        return field
     marked = [" "] * len(field.text)
     for other in {version.text for version in versions} - {field.text, ""}:
         if field.kind != "boolean" and max(len(field.text), len(other)) <= _MAX_COMPARED_CHARS:

@@ -55,6 +55,12 @@ MODEL: Final = "gen_ai.request.model"
 EVALUATION: Final = "gen_ai.evaluation.name"
 EVALUATION_LABEL: Final = "gen_ai.evaluation.score.label"
 EVALUATION_SCORE: Final = "gen_ai.evaluation.score.value"
+"""The result of `score_of`: 0 for an output beyond suspicion, and 1 for a certain rejection."""
+EVALUATION_RESULT: Final = "gen_ai.evaluation.result"
+"""The event for a verdict, on the span of the attempt that it is about."""
+INPUT_TOKENS: Final = "gen_ai.usage.input_tokens"
+OUTPUT_TOKENS: Final = "gen_ai.usage.output_tokens"
+CACHED_TOKENS: Final = "gen_ai.usage.cache_read.input_tokens"
 ERROR_TYPE: Final = "error.type"  # From the general semantic conventions.
 
 _MODEL = re.compile(r"(?:.*:)?llm-([\w-]+):(.+)")

@@ -20,7 +20,8 @@ from agentraft_ray._protocol.records import (
     RunParked,
     StepCommitted,
 )
-from agentraft_ray.taxonomy import Cost, VerdictKind
+from agentraft_ray._util.verdicts import plain_name
+from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult, score_of
 from agentraft_ray.telemetry import _semantics as names
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ __all__ = ["RunTrace", "current_trace", "span_context_of", "trace_text", "traced
 
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:,(.*))?")
 _MAX_TEXT_CHARS = 600  # A tracestate may have up to 512 characters.
+_VERIFIER_FAULT = "verifier_fault"
 
 
 def current_trace() -> str:
@@ -102,6 +104,7 @@ class RunTrace:
         self._steps: dict[int, Span] = {}
         self._attempts: dict[int, Span] = {}
         self._verdicts: dict[int, Span] = {}  # By call number.
+        self._verified_steps: dict[int, int] = {}  # The step of each of these calls.
         # The last finished span of each step, to which the step's next span is linked.
         self._before: dict[int, SpanContext] = {}
         self._last: SpanContext | None = None  # The run's previous span.
@@ -143,26 +146,23 @@ class RunTrace:
     def judged(self, event: VerdictReturned) -> None:
         """End the span of a verification, with the verdict as its attributes."""
         span = self._verdicts.pop(event.call.number, None)
+        step = self._verified_steps.pop(event.call.number, -1)
         result = event.result
         if span is None or result is None:
             if span is not None:
                 span.end()
             return
-        kind = result.kind.value if result.kind is not None else ""
-        verdict_attributes: dict[str, Any] = {
-            names.VERDICT_KIND: kind,
-            names.EVALUATION: result.verifier,
-            names.EVALUATION_LABEL: result.error_type.value
-            if result.kind is VerdictKind.REJECT
-            else kind,
-            names.EVALUATION_SCORE: result.confidence,
-        }
+        assert result.kind is not None
+        evaluation = _evaluation_attributes(result)
+        # An output that is verified again after a wait has no open attempt.
+        self._attempts.get(step, span).add_event(names.EVALUATION_RESULT, evaluation)
+        verdict_attributes = {names.VERDICT_KIND: result.kind.value, **evaluation}
         known = names.provider_and_model(result.verifier)
         if known is not None:
             verdict_attributes[names.PROVIDER], verdict_attributes[names.MODEL] = known
         span.set_attributes(verdict_attributes | _cost_attributes(event.cost))
         if result.kind is VerdictKind.FAULT:
-            fail(self._api, span, "verifier_fault")
+            fail(self._api, span, _VERIFIER_FAULT)
         span.end()
 
     def lost(self, step: int) -> None:
@@ -314,6 +314,7 @@ class RunTrace:
         span = self._verdicts.get(command.call.number)
         if span is None:
             step = command.step
+            self._verified_steps[command.call.number] = step
             parent = self._attempts.get(step)
             attributes: dict[str, Any] = {
                 names.STEP_INDEX: step,
@@ -391,6 +392,7 @@ class RunTrace:
         for verdict in self._verdicts.values():
             verdict.end()
         self._verdicts.clear()
+        self._verified_steps.clear()
         for step in list(self._steps):
             self._drop_step(step, result)
         run_span = self._current_span()
@@ -413,10 +415,26 @@ def fail(api: Any, span: Span, error: str) -> None:
     span.set_status(api.StatusCode.ERROR, error)
 
 
+def _evaluation_attributes(verdict: VerificationResult) -> dict[str, Any]:
+    assert verdict.kind is not None
+    is_rejection = verdict.kind is VerdictKind.REJECT
+    attributes: dict[str, Any] = {
+        names.EVALUATION: plain_name(verdict.verifier),
+        names.EVALUATION_LABEL: verdict.error_type.value if is_rejection else verdict.kind.value,
+    }
+    if verdict.kind is VerdictKind.FAULT:  # The output was not evaluated, so it has no score.
+        return attributes | {names.ERROR_TYPE: _VERIFIER_FAULT}
+    return attributes | {names.EVALUATION_SCORE: score_of(verdict)}
+
+
 def _cost_attributes(cost: Cost) -> dict[str, float]:
     usage: dict[str, float] = {names.COST_SECONDS: cost.seconds}
     if cost.tokens:
         usage[names.COST_TOKENS] = cost.tokens
+    if cost.input_tokens:  # Otherwise only the total is known.
+        usage[names.INPUT_TOKENS] = cost.input_tokens
+        usage[names.OUTPUT_TOKENS] = cost.tokens - cost.input_tokens
+        usage[names.CACHED_TOKENS] = cost.cached_tokens
     if cost.usd:
         usage[names.COST_USD] = cost.usd
     if cost.usd_at_least:

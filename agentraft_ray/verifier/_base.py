@@ -22,7 +22,7 @@ from agentraft_ray._util.blocking import awaited, in_thread
 from agentraft_ray._util.members import id_of
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
-from agentraft_ray._util.verdicts import finding_id
+from agentraft_ray._util.verdicts import finding_id, plain_name
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import File
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, StoreError
@@ -765,7 +765,7 @@ def attributed(verdict: VerificationResult, verifier: Verifier) -> VerificationR
 def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:
     return fault(
         problem,
-        f"{verifier.name} raised {described(problem, _MAX_REASON_CHARS)}",
+        f"{plain_name(verifier.name)} raised {described(problem, _MAX_REASON_CHARS)}",
         verifier.name,
         request.spending,
     )
@@ -844,7 +844,9 @@ def flaw_of(verdict: object) -> str | None:
 def _usable(verifier: Verifier, verdict: VerificationResult) -> VerificationResult:
     """Return the verdict if it is valid, or else a fault that describes the problem."""
     flaw = flaw_of(verdict)
-    return VerificationResult.fault(f"{verifier.name} returned {flaw}") if flaw else verdict
+    if flaw:
+        return VerificationResult.fault(f"{plain_name(verifier.name)} returned {flaw}")
+    return verdict
 
 
 async def _in_time(verifier: Verifier, request: VerifyInput) -> VerificationResult:
@@ -854,7 +856,6 @@ async def _in_time(verifier: Verifier, request: VerifyInput) -> VerificationResu
     except TimeoutError:
         if not timer.expired():
             raise
-        why = f"{verifier.name} did not return a verdict within {request.deadline_s:.3g} s"
-        return VerificationResult.fault(
-            why, failure=VerifierFault(FaultKind.TIMEOUT, why, verifier.name)
-        )
+        name = plain_name(verifier.name)
+        why = f"{name} did not return a verdict within {request.deadline_s:.3g} s"
+        return VerificationResult.fault(why, failure=VerifierFault(FaultKind.TIMEOUT, why, name))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Literal
 
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._util.verdicts import describe_findings, merged
+from agentraft_ray._util.verdicts import describe_findings, merged, plain_name
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import (
@@ -466,7 +466,7 @@ async def _opinion_of(
     try:
         verdict = await verifier.second_opinion(request, previous)
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
-        reason = f"{verifier.name} raised {brief(problem)}"
+        reason = f"{plain_name(verifier.name)} raised {brief(problem)}"
         verdict = fault(problem, reason, verifier.name, request.spending)
     return verdict and attributed(verdict, verifier)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
-from agentraft_ray._util.verdicts import with_findings
+from agentraft_ray._util.verdicts import plain_name, with_findings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step
 from agentraft_ray.pipeline._operations import VerifierLike
@@ -228,8 +228,8 @@ class TieredVerifier(CombinedVerifier):
         if below.kind not in GIVEN:
             return verdict
         reasoning = (
-            f"{below.reasoning}; {verdict.verifier} gave no verdict ({verdict.reasoning}), so the "
-            "lower tier's verdict is used"
+            f"{below.reasoning}; {plain_name(verdict.verifier)} gave no verdict "
+            f"({verdict.reasoning}), so the lower tier's verdict is used"
         )
         is_retryable = below.is_retryable and verdict.is_retryable
         return replace(below, reasoning=reasoning.lstrip("; "), is_retryable=is_retryable)

@@ -25,7 +25,7 @@ from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._util.verdicts import finding_for_model
+from agentraft_ray._util.verdicts import finding_for_model, plain_name
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.validation import Source
@@ -497,7 +497,7 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
 def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
     verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
     return CallRejected(
-        f"{verdict.verifier} {verb} the result of {name!r}: "
+        f"{plain_name(verdict.verifier)} {verb} the result of {name!r}: "
         f"{finding_for_model(verdict) or verdict.hint or verdict.error_type}",
         call=name,
         kind=CallRejected.__name__,

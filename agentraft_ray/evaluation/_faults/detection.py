@@ -11,6 +11,7 @@ from typing import Any
 from agentraft_ray._engine.judging import verify_output
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
+from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.output_keys import key_of
 from agentraft_ray.checkpoint._log.outputs import History, PastType, task_copy
@@ -188,7 +189,7 @@ def guard_objections(run: SandboxRun) -> list[Catch]:
 
 def _catch(verdict: VerificationResult, step: str) -> Catch:
     return Catch(
-        verdict.verifier,
+        plain_name(verdict.verifier),
         step,
         abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS),
     )

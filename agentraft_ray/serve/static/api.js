@@ -35,7 +35,7 @@ tabs.onmessage = ({ data }) => {
 
 // Use the token in this page's link. If there is none, request one from the other tabs.
 export async function findToken() {
-  const [, brought, route = "#/"] = location.hash.match(/^#token=(.+?)(#\/.*)?$/) ?? [];
+  const [, brought, route = location.pathname] = location.hash.match(/^#token=(.+?)(#\/.*)?$/) ?? [];
   if (brought) {
     session.token = decodeURIComponent(brought);
     history.replaceState(null, "", route); // Keep the token out of the history and copied links.

@@ -2,7 +2,8 @@
 
 import { download, get, pause, post, session } from "./api.js";
 import { keepReading, table } from "./boards.js";
-import { ago, ask, badge, count, duration, field, h, keepingFocus, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { courseCharts, courseLegend } from "./course.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { labelOf } from "./record-form.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
@@ -35,7 +36,7 @@ const ACTIONS = {
 };
 
 export async function batchesPage(main, signal) {
-  const board = h("div");
+  const board = h("div", {}, loading());
   replace(main, h("section", { class: "card batches", "aria-label": "Batches" }, h("h1", {}, "Batches"), board));
   await keepReading("/v1/batches", signal, (batches) => keepingFocus(board, () => replace(board, batches.length ? table(
     ["batch", "pipeline", "state", "progress", "rows", "failed", "waiting", "cost", "updated"],
@@ -47,6 +48,7 @@ export async function batchesPage(main, signal) {
 
 export async function batchPage(main, signal, name) {
   const path = `/v1/batches/${encodeURIComponent(name)}`;
+  replace(main, loading());
   await new BatchPage(main, signal, path, await get(path, signal)).follow();
 }
 
@@ -64,22 +66,23 @@ class BatchPage {
     this.isActing = false;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
     this.chart = h("section", { class: "card", id: "verification", "aria-label": "Verification" });
-    this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes", hidden: true });
+    this.course = h("section", { class: "card", id: "course", "aria-label": "Course" }, loading());
+    this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes" }, loading());
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
       Object.entries(SORTS).flatMap(([sort, label]) => ["ascending", "descending"].map((way) => h("option", { value: `${sort} ${way}` }, `${sort === "position" ? sort : label}, ${way}`))));
     this.search = h("input", { type: "search", id: "search", placeholder: "exact id", "aria-label": "Find a row by its id", onchange: () => this.show({ id: this.search.value }) });
     this.tools = h("div", { class: "row selection" });
-    this.rows = h("div", { class: "scroll", id: "rows" });
+    this.rows = h("div", { class: "scroll", id: "rows" }, loading());
     this.pager = h("div", { class: "row end" });
-    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.causes,
+    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, h("div", { class: "panels" }, this.course, this.causes),
       h("section", { class: "card", "aria-label": "Rows" }, h("div", { class: "filters" }, this.chips, this.sorter, this.search), this.tools, this.rows, this.pager), this.chart);
     document.title = `${batch.name} · AgentRaft`;
     this.drawHead();
   }
 
   async follow() {
-    await this.readRows();
+    await Promise.all([this.readCourse(), this.readRows(), this.readCauses()]);
     let dueAt = 0;
     let shownAt = this.batch.updated_at;
     while (!this.signal.aborted) {
@@ -88,7 +91,8 @@ class BatchPage {
       try {
         this.batch = { ...await get(`${this.path}?refresh=${isDue}`, this.signal), ...(!isDue && { decided: this.batch.decided }) };
         this.drawHead();
-        if (isDue && (!dueAt || this.batch.updated_at !== shownAt)) await this.readCauses();
+        if (this.batch.updated_at !== this.chartedAt) await this.readCourse();
+        if (isDue && this.batch.updated_at !== shownAt) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
           shownAt = this.batch.updated_at;
           await this.readRows({ isQuiet: true });
@@ -100,6 +104,24 @@ class BatchPage {
         toast(error.message, "bad");
       }
       await pause(POLL_MS, this.signal);
+    }
+  }
+
+  async readCourse() {
+    const { updated_at: at, cost } = this.batch;
+    const { periods } = await get(`${this.path}/course`, this.signal);
+    this.chartedAt = at;
+    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Course"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
+  }
+
+  async changePause(action) {
+    const about = "No further rows start. The rows in progress end, and then the program that runs the batch stops. Run it again to continue. Nothing is lost.";
+    if (action === "pause" && !await ask(`Pause ${this.batch.name}?`, h("p", {}, about), { yes: "Pause", no: "Back" })) return;
+    try {
+      this.batch = await post(`${this.path}/${action}`, {});
+      this.drawHead();
+    } catch (error) {
+      toast(error.message, "bad");
     }
   }
 
@@ -169,13 +191,16 @@ class BatchPage {
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
       batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
       batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
-      h("span", { class: "grow" }), [["download-excel", "xlsx", "Download Excel"], ["download", "csv", "Download CSV"]].map(([id, format, label]) =>
+      h("span", { class: "grow" }),
+      session.may("operate") && batch.state === "running" && h("button", { type: "button", id: "pause", class: "main", onclick: () => this.changePause("pause") }, "Pause"),
+      session.may("operate") && batch.pause_kind === "manual" && h("button", { type: "button", id: "unpause", onclick: () => this.changePause("unpause") }, "End the pause"),
+      [["download-excel", "xlsx", "Download Excel"], ["download", "csv", "Download CSV"]].map(([id, format, label]) =>
         h("button", { type: "button", id, onclick: () => download(`${this.path}/export?format=${format}`, `${batch.name}.${format}`).catch((error) => toast(error.message, "bad")) }, label))), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
       batch.bottleneck === "resources" && h("p", { class: "notice", role: "status" }, batch.reason),
-      batch.warnings.map((warning) => h("p", { class: "notice", role: "status" }, warning)),
-      isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),
+      batch.warnings.map((warning) => h("p", { class: "notice warning", role: "status" }, warning)),
+      isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", batch.pause_kind === "manual" ? " " : h("br"),
         "To continue, repeat the command or the program that started the batch.")));
     keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {
       type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
@@ -210,17 +235,19 @@ class BatchPage {
       return h("li", {}, h("button", {
         type: "button", class: "cause", "data-key": `${status} ${cause}`, "aria-pressed": String(isShown),
         onclick: () => this.show(isShown ? { status: null, cause: null } : { status, cause }),
-      }, h("strong", { class: "amount" }, number(rows)), badge(status), h("span", { class: "name" }, cause || "unknown"), h("span", { class: "dim example" }, example)));
+      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)));
     };
-    this.causes.hidden = !causes.length;
     const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
     keepingFocus(this.causes, () => replace(this.causes, h("h2", {}, "Why rows have not succeeded"), h("ul", { class: "causes" }, causes.map(item)),
+      !causes.length && h("p", { class: "empty" }, "No row has failed or waits."),
       others > 0 && h("p", { class: "dim" }, `${count(others, "row")} with other causes`)));
     this.causes.querySelector("ul").scrollTop = scrolled;
   }
 
   drawRows() {
-    const { rows, next } = this.page;
+    const { next } = this.page;
+    const hasResults = this.page.rows.some((row) => row.output && !row.earlier_step);
+    const rows = hasResults ? this.page.rows.map(withoutEarlierOutput) : this.page.rows;
     const all = h("input", { type: "checkbox", id: "select-page", "aria-label": "Select the rows of this page", onchange: () => this.select(rows, all.checked) });
     all.checked = rows.every((row) => this.isSelected(row));
     const names = (part) => [...new Set(rows.flatMap((row) => Object.keys(row[part] ?? {})))].slice(0, MAX_COLUMNS);
@@ -363,8 +390,15 @@ function meter(batch) {
     }));
 }
 
+// Move the output of an earlier step to the notes, because its columns would be blank in all other rows.
+function withoutEarlierOutput(row) {
+  if (!row.earlier_step) return row;
+  const fields = Object.entries(row.output).map(([name, text]) => [name, row.disputed.includes(name) ? "disputed" : text].filter(Boolean).join(": "));
+  return { ...row, output: null, disputed: [], preview: `${row.earlier_step} › ${fields.join(", ")}` };
+}
+
 function notesOf(row) {
-  return [!row.disputed.length && row.reason, ...row.effects.map((effect) => `effect: ${effect}`)].filter(Boolean);
+  return [row.preview, !row.disputed.length && row.reason, ...row.effects.map((effect) => `effect: ${effect}`)].filter(Boolean);
 }
 
 function spaced(name) {

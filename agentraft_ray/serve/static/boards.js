@@ -4,6 +4,7 @@ import { get, pause } from "./api.js";
 import { clock, h, replace, toast } from "./dom.js";
 
 const AGAIN_MS = 3000;
+const REVEAL_MS = 10_000;
 
 export async function keepReading(path, signal, draw) {
   while (!signal.aborted) {
@@ -14,6 +15,16 @@ export async function keepReading(path, signal, draw) {
       toast(error.message, "bad");
     }
     await pause(AGAIN_MS, signal);
+  }
+}
+
+// The tab of this page appears once a breaker has opened.
+export async function revealBreakers() {
+  const tab = document.querySelector("nav a[data-page=breakers]");
+  while (tab.hidden) {
+    const breakers = document.hidden ? [] : await get("/v1/breakers").catch(() => []); // The bar shows the state of the connection.
+    if (breakers.some(({ state }) => state !== "closed")) tab.hidden = false;
+    else await pause(REVEAL_MS);
   }
 }
 

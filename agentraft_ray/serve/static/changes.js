@@ -5,8 +5,6 @@ import { follow } from "./api.js";
 const listeners = new Set();
 let aborter = null;
 
-export const history = []; // records per second, one number per update
-const HISTORY_MAX = 120;
 export let last = null;
 
 export function onUpdate(listener) {
@@ -23,8 +21,6 @@ export function start(state) {
     take({ event, data }) {
       if (event !== "update") return;
       last = data;
-      history.push(data.records_per_s);
-      if (history.length > HISTORY_MAX) history.shift();
       for (const listener of listeners) listener(data);
     },
   }).catch(() => state("refused"));

@@ -31,6 +31,10 @@ export function replace(parent, ...children) {
   parent.replaceChildren(...children.flat(9).filter(Boolean));
 }
 
+export function loading() {
+  return h("p", { class: "empty loading", role: "status" }, "Loading…");
+}
+
 const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", pending: "○", rejected: "✗", rolled_back: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
 const STATUS_NAMES = { rolled_back: "rolled back", shadow: "would be blocked", unknown: "outcome unknown" };
 

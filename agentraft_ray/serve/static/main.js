@@ -4,7 +4,7 @@
 import { findToken, get, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
-import { breakersPage } from "./boards.js";
+import { breakersPage, revealBreakers } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 import { keepBadgeCurrent, REVIEW_KEYS, reviewPage } from "./review.js";
@@ -24,6 +24,7 @@ async function show() {
   const [, page = "", id = "", step = "", attempt] = route.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
     const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches", result: "batches" }[page] ?? page);
+    anchor.hidden &&= !isHere;
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
   }
@@ -66,6 +67,8 @@ async function signIn() {
     }
   }
   changes.start(state);
+  const hasBatches = !location.hash && (await get("/v1/batches").catch(() => [])).length > 0;
+  if (hasBatches && !location.hash) history.replaceState(null, "", "#/batches");
   await show();
 }
 
@@ -121,3 +124,4 @@ window.addEventListener("hashchange", ({ newURL }) => {
   else show();
 });
 signIn();
+revealBreakers();

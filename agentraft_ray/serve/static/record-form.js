@@ -20,9 +20,11 @@ const isWithin = (name, other) => !name || other === name || other.startsWith(`$
 const isDay = (text) => new Date(text).toJSON()?.slice(0, 10) === text;
 // The name of the month makes a swapped day and month obvious.
 const spelled = (kind, text) => (kind === "date" && isDay(text) ? new Date(text).toLocaleDateString([], { dateStyle: "medium", timeZone: "UTC" }) : kind === "boolean" ? BOOLEANS[text] : text);
-const plain = ({ kind, text, marks }) => (marks?.length
+// The name of a class wraps between its words.
+const breakable = (text) => text.split(/(?<=[_/.])/).map((word) => [word, h("wbr")]);
+const plain = ({ kind, text, marks, options }) => (marks?.length
   ? h("bdi", { class: "shown" }, highlighted(text, marks), spelled(kind, text) !== text && h("span", { class: "dim" }, ` (${spelled(kind, text)})`))
-  : h("bdi", { class: text ? "shown" : "dim" }, text ? spelled(kind, text) : "(none)"));
+  : h("bdi", { class: text ? "shown" : "dim" }, text ? (options?.length ? breakable(text) : spelled(kind, text)) : "(none)"));
 const leavesOf = (field) => (field.kind === "record" ? field.parts.flatMap(leavesOf) : field.kind === "list" ? [] : [field]);
 const searched = (fields) => fields.filter(({ kind, text }) => text && kind !== "boolean").slice(0, SEARCHED_TEXTS).map(({ text }) => text.slice(0, SEARCHED_CHARS).toWellFormed());
 const renamed = (field, from, to) => field && { ...field, name: to + field.name.slice(from.length), parts: field.parts.map((part) => renamed(part, from, to)), blank: renamed(field.blank, from, to) };

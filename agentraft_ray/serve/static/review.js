@@ -26,6 +26,7 @@ window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab"
 const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
 const fieldName = (path) => labelOf(path.replace(/\[(\d+)\]/g, (_, index) => ` row ${Number(index) + 1}`).replace(/\.|\['|'\]/g, " ").trim());
+const summaryOf = ({ wait, text, disputed, finding, goal }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.step}: ${finding || wait.question || text || goal}`;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
 
@@ -334,7 +335,7 @@ class Inbox {
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
         h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait.cause),
         this.filter.order === "score" && entry.score !== null && h("span", { class: "dim" }, `score ${entry.score.toFixed(2)}`),
-        h("span", { class: "dim" }, (entry.disputed.map(fieldName).join(", ") || `${entry.wait.step}: ${entry.finding || entry.wait.question || entry.goal}`).slice(0, 100)))),
+        h("span", { class: "dim" }, summaryOf(entry).slice(0, 100)))),
       next && h("p", { class: "dim meta" }, "More items follow."));
     const cleared = this.stage.querySelector("#cleared");
     if (!cleared) return;

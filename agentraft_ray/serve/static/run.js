@@ -161,7 +161,7 @@ class RunPage {
       ["Steps", `${run.committed} of ${run.steps} committed`],
       ["Started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],
       isOver ? ["Duration", duration(run.updated_at - run.started_at)] : null,
-      ["Usage", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "rollback")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
+      ["Usage", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "discarded output")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
       Object.keys(run.budget).length ? ["Budget", Object.entries(run.budget).map(([name, limit]) => `${number(limit, 2)} ${name}`).join(", ")] : null,
       run.forked_from ? ["Forked from", h("a", { href: runLink(run.forked_from) }, run.forked_from)] : null,
       run.parent ? ["Parent", h("a", { href: runLink(run.parent) }, run.parent)] : null,

@@ -1,7 +1,7 @@
 // The page of all runs: counts, filters, and a list that renders only the visible rows.
 
 import { get, post, session } from "./api.js";
-import { ago, ask, badge, field, h, number, reason, replace, s, toast } from "./dom.js";
+import { ago, ask, badge, field, h, number, reason, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 
 const STATUSES = ["running", "waiting", "succeeded", "failed", "cancelled"];
@@ -15,7 +15,6 @@ export async function runsPage(main, signal) {
   const filters = { statuses: new Set(), pipeline: "", text: "" };
   const list = new RunList(filters, signal);
   const counts = h("dl", { class: "counts" });
-  const spark = s("svg", { class: "spark", viewBox: "0 0 120 30", preserveAspectRatio: "none", role: "img", "aria-label": "Records per second" });
   const rate = h("span", { class: "rate" });
   const pipelines = await get("/v1/pipelines", signal);
 
@@ -36,7 +35,7 @@ export async function runsPage(main, signal) {
   }, status));
 
   replace(main,
-    h("section", { class: "summary", "aria-label": "Activity" }, counts, h("div", { class: "throughput" }, spark, rate)),
+    h("section", { class: "summary", "aria-label": "Activity" }, counts, rate),
     h("section", { class: "filters", "aria-label": "Filters" },
       h("div", { class: "chips", role: "group", "aria-label": "Status" }, chips), select, search,
       session.may("submit") && pipelines.length ? h("button", { type: "button", class: "main", id: "submit", onclick: () => submit(pipelines) }, "New run") : null),
@@ -46,9 +45,6 @@ export async function runsPage(main, signal) {
     replace(counts, [["running", update.running], ["waiting", update.waiting], ["succeeded", update.succeeded], ["failed", update.failed], ["cancelled", update.cancelled]]
       .map(([name, value]) => h("div", { class: `count is-${name}` }, h("dt", {}, name), h("dd", {}, number(value)))));
     rate.textContent = `${number(update.records_per_s, 1)} records/s · ${number(update.ended_per_s, 1)} runs ended/s`;
-    const most = Math.max(1, ...changes.history);
-    const points = changes.history.map((value, at) => `${120 - changes.history.length + at},${(29 - (27 * value) / most).toFixed(1)}`).join(" ");
-    replace(spark, s("polyline", { points }));
   };
   if (changes.last) show(changes.last);
   const end = changes.onUpdate((update) => { show(update); list.take(update); });
