@@ -97,7 +97,7 @@ async def test_directory_of_malformed_text_files_is_read(tmp_path: Path) -> None
     )
     (tmp_path / "_SUCCESS").touch()
     assert await outputs_of(tmp_path) == [
-        *({"id": 1}, "UnreadableRow", "MissingId", "OutputNotEncodable", "OutputNotEncodable"),
+        *({"id": 1}, "UnreadableRow", "MissingId", "UnreadableRow", "UnreadableRow"),
         *(
             {"day": "mon", "id": "3", "text": "two\nlines"},
             "UnreadableRow",

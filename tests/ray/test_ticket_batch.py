@@ -252,7 +252,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
         (None, "MissingId"),
         ("ZD #0/b", "DuplicateId"),
         ("long", "NonRetryableError:answer"),
-        ("bad", "MaxRetriesExceeded:answer"),
+        ("bad", "failed:answer (ValueError)"),
     ]
     for results in (first, second):
         assert [(row["position"], row["id"]) for row in results] == list(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray import Budget, Pipeline, Step, Task
 from agentraft_ray.batch import BatchRow
 from agentraft_ray.serve._auth import Approval, new_token
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
@@ -249,3 +249,34 @@ async def test_stale_rows_are_checked_and_listed_by_score() -> None:
         await office.close()
         entries = (await server.client.get("/v1/review?order=score")).json()["entries"]
         assert ([entry["score"] for entry in entries], office.calls) == ([0.2, 0.03], {})
+
+
+async def test_course_has_the_outcomes_and_the_cost_of_the_rows_that_ran() -> None:
+    async with served(drives=False) as server:
+        await run_orders(server.services.client, plain, 7)
+        periods = (await get(server, "/course"))["periods"]
+        totals = [sum(it[name] for it in periods) for name in ("passed", "failed", "tokens")]
+        assert totals == [4, 2, 2_500]
+
+
+async def test_pause_needs_the_scope_operate_and_only_a_requested_pause_ends() -> None:
+    async with served(drives=False, tokens=TOKENS) as server:
+        batch = await run_orders(server.services.client, reviewed, 3)
+        for action in ("pause", "unpause"):
+            await post(server, action, READER, 403)
+        assert (await post(server, "pause", BOSS, 200))["pause_kind"] == "manual"
+        assert (await batch.status()).reason == "The batch was paused by boss."
+        assert (await post(server, "unpause", BOSS, 200))["state"] == "waiting"
+
+        batch = await run_orders(server.services.client, reviewed, 9, budget=Budget(tokens=1))
+        server.client.headers["Authorization"] = f"Bearer {BOSS}"
+        assert "budget" in (await post(server, "unpause", code=409))["detail"]
+        assert (await batch.status()).pause_kind == "budget"
+
+
+async def test_row_names_the_earlier_step_whose_output_it_shows() -> None:
+    steps = [Step("sort", lambda ctx: "card", needs_approval=True), Step("reply", lambda ctx: "Hi")]
+    async with served(drives=False) as server:
+        await run_orders(server.services.client, Pipeline(steps, name="orders"), 2)
+        row = (await get(server, "/rows"))["rows"][0]
+        assert (row["earlier_step"], row["output"]) == ("sort", {"": "card"})

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
+from opentelemetry.semconv._incubating.attributes import gen_ai_attributes as gen_ai
 
 from agentraft_ray import (
     ErrorType,
@@ -27,7 +28,7 @@ from agentraft_ray import (
 from agentraft_ray._protocol.records import RunAdmitted, decode_record
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.telemetry._tracing import current_trace, span_context_of, trace_text
-from agentraft_ray.verifier import CallableVerifier
+from agentraft_ray.verifier import CallableVerifier, RulesVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.spans import Spans, recorded
 
@@ -332,3 +333,36 @@ def test_trace_context_round_trips_with_tracestate() -> None:
     text = trace_text(context)
     assert text == "00-00000000000000000000000000001234-0000000000005678-01,vendor=a1,other=b2"
     assert span_context_of(text) == context
+
+
+async def test_verdict_is_an_event_with_its_score_on_the_attempt(spans: Spans) -> None:
+    def greets(output: str) -> bool:
+        return output.startswith("Hello")
+
+    reply = Step(
+        "reply", lambda ctx: "Hello." if ctx.hint else "Sent.", verifier=[greets, RulesVerifier()]
+    )
+    await wrap(reply, store="memory").run(Task("Reply"))
+    attempts = [span for span in spans.all() if span.name == "invoke_agent reply"]
+    [rejected], [passed] = (span.events for span in attempts)
+    assert rejected.name == passed.name == "gen_ai.evaluation.result"
+    assert rejected.attributes == {
+        gen_ai.GEN_AI_EVALUATION_NAME: "greets",
+        gen_ai.GEN_AI_EVALUATION_SCORE_LABEL: "INCOMPLETE",
+        gen_ai.GEN_AI_EVALUATION_SCORE_VALUE: 1.0,
+    }
+    assert passed.attributes[gen_ai.GEN_AI_EVALUATION_SCORE_VALUE] == 0.0
+    verdicts = [span.attributes for span in spans.all() if span.name == "evaluate reply"]
+    assert [it[gen_ai.GEN_AI_EVALUATION_SCORE_VALUE] for it in verdicts] == [1.0, 0.0]
+
+
+async def test_attempt_has_the_usage_that_the_provider_reports(spans: Spans) -> None:
+    def reply(ctx: StepContext) -> str:
+        ctx.add_cost(Cost(tokens=130, input_tokens=100, cached_tokens=60))
+        return "Hello."
+
+    await wrap(Step("reply", reply), store="memory").run(Task("Reply"))
+    [usage] = [span.attributes for span in spans.all() if span.name == "invoke_agent reply"]
+    assert usage[gen_ai.GEN_AI_USAGE_INPUT_TOKENS] == 100
+    assert usage[gen_ai.GEN_AI_USAGE_OUTPUT_TOKENS] == 30
+    assert usage[gen_ai.GEN_AI_USAGE_CACHE_READ_INPUT_TOKENS] == 60

@@ -674,10 +674,7 @@ async def test_vote_without_winner_reports_last_sample_error() -> None:
     voting = Step("read", read, vote=Vote(margin=2, max_samples=3))
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
-    assert (
-        "no output led the vote by 2 after 3 samples; no vote from a sample: OSError: no such host"
-        in result.failed_step.error
-    )
+    assert "no vote from a sample: OSError: no such host" in result.failed_step.error
     assert "in read" in result.failed_step.traceback
 
 

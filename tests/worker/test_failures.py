@@ -317,7 +317,7 @@ def test_hanging_sync_step_does_not_block_process_exit() -> None:
 async def test_unencodable_output_error_names_the_field() -> None:
     result = await run([Step("bad", lambda ctx: {"rows": [1, open]})], max_retries=0)
     assert result.error is not None
-    assert "OutputNotEncodable" in result.error
+    assert "an invalid output" in result.error
     assert 'output["rows"][1]' in result.error
 
 
@@ -397,7 +397,9 @@ async def test_verifier_fault_neither_passes_nor_uses_a_retry(answer: Any) -> No
         )
     assert result.status == "waiting"
     assert result.error is not None
-    assert [wait.summary for wait in result.waits] == ["rejected:a: could not run"]
+    assert [wait.summary for wait in result.waits] == [
+        "rejected:a: could not run (FunctionVerifier)"
+    ]
     assert len(calls) == 1
     assert function_verifier.calls == QUICK._max_verifier_faults
     assert nothing_is_left()

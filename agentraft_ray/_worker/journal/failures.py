@@ -15,9 +15,11 @@ import msgspec
 from agentraft_ray._providers.hooks.errors import origins_of
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.outages import FINAL_FAULTS, Outage, is_model_error, model_fault
+from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.errors import (
+    AgentRaftError,
     CallFailed,
     MaxRetriesExceeded,
     NonRetryableError,
@@ -28,6 +30,7 @@ from agentraft_ray.errors import (
 
 __all__ = [
     "cause_ids",
+    "culprit_in",
     "decode_failure",
     "encode_failure",
     "explicit_causes",
@@ -76,6 +79,16 @@ def exhausted_child(error: BaseException) -> BaseException | None:
         ):
             return cause
     return None
+
+
+def culprit_in(error: BaseException) -> str:
+    """Return the `Wait.culprit` of a step's exception: a check, or else the original class."""
+    failure = exhausted_child(error) or error
+    if not isinstance(failure, CallFailed):
+        return type(failure).__name__
+    if isinstance(failure.__cause__, AgentRaftError) and "culprit" in failure.__cause__.fields:
+        return str(failure.__cause__.culprit)
+    return plain_name(failure.fields.get("verifier") or failure.fields.get("kind", ""))
 
 
 def encode_failure(

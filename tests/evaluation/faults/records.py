@@ -21,9 +21,7 @@ def trial(
     error_type: str = "HALLUCINATION",
     text: str = "40 EUR",
 ) -> Trial:
-    caught = (
-        Catch("step:grounding", step) if outcome in ("recovered", "stopped", "detected") else None
-    )
+    caught = Catch("grounding", step) if outcome in ("recovered", "stopped", "detected") else None
     return Trial(
         id=f"{task}/{step}/{fault}",
         task_id=f"t{task}",

@@ -150,7 +150,7 @@ async def test_verifier_recovers_from_fault_and_guard_stops_run() -> None:
     report = await Shop(has_rule=True, checks_reply=True).evaluate(faults=[OUTPUT])
     assert by_step(report) == {
         "find": ("stopped", "is_total", "silent"),
-        "reply": ("recovered", "step:total", "silent"),
+        "reply": ("recovered", "total", "silent"),
     }
 
 
@@ -669,7 +669,7 @@ async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> 
     report = await shop.evaluate([], runs=["t1", "failed"], store=store, faults=[OUTPUT])
     assert by_step(report) == {
         "find": ("silent", None, "silent"),
-        "reply": ("recovered", "step:total", "silent"),
+        "reply": ("recovered", "total", "silent"),
     }
     assert [
         (clean_run.task_id, bool(clean_run.skipped), clean_run.controls_differing)
@@ -697,7 +697,7 @@ async def test_detect_mode_runs_no_steps_or_tools() -> None:
     assert by_step(report) == {
         "find": ("missed", None, None),
         "pay": ("detected", "is_total", None),
-        "reply": ("detected", "step:total", None),
+        "reply": ("detected", "total", None),
     }
     assert not shop.calls
 

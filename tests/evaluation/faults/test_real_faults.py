@@ -77,7 +77,7 @@ async def test_omitted_action_is_missing_from_the_trace() -> None:
     [trial] = await trials_of([support(lambda: True, has_acted)], ["omitted_action"])
     assert (trial.category, outcomes(trial)) == (
         "actions",
-        ("recovered", "step:has_acted", "silent"),
+        ("recovered", "has_acted", "silent"),
     )
 
 
@@ -101,7 +101,7 @@ async def test_fault_in_a_child_repeats_no_call_of_its_siblings(is_nested: bool)
     step = Step("outer", lambda ctx: ctx.run(read, {})) if is_nested else read
     trials = await trials_of([step], [OUTPUT], controls=0)
     assert [(it.child, *outcomes(it)) for it in trials] == [
-        ("page", "recovered", "step:is_ten", "silent")
+        ("page", "recovered", "is_ten", "silent")
     ] * 2
     assert sorted(calls) == [0, 0, 1, 1]
 

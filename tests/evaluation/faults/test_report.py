@@ -34,7 +34,7 @@ def test_summary_counts_trials_by_outcome() -> None:
         "extract",
         "changed_number",
         1,
-        {"step:grounding": 9},
+        {"grounding": 9},
     )
     assert (summary.false_alarm_rate.value, summary.false_alarms) == (0.1, {"rules": 1})
     assert summary.recovery_cost == CostView(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
@@ -47,7 +47,7 @@ def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
     for expected in (
         "35.5 %",
         "without verification",
-        "step:grounding (9)",
+        "grounding (9)",
         "--trial 0/reply/dropped_item",
         "Mind",
     ):

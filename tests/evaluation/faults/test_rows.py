@@ -97,8 +97,8 @@ def chain(calls: Counter[str]) -> list[Step]:
 @pytest.mark.parametrize(
     ("step", "unverified", "outcome", "live"),
     [
-        ("first", False, ("recovered", "step:is_ten", None), ["first"]),
-        ("first", True, ("recovered", "step:is_ten", "silent"), ["first", "second", "third"]),
+        ("first", False, ("recovered", "is_ten", None), ["first"]),
+        ("first", True, ("recovered", "is_ten", "silent"), ["first", "second", "third"]),
         ("second", True, ("harmless", None, "harmless"), ["third"]),
     ],
 )
@@ -137,7 +137,7 @@ async def test_sample_is_seeded_and_has_only_faults_that_apply() -> None:
 async def test_trials_are_exported_as_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray.evaluation._faults.spooled._MAX_MEMORY_BYTES", 1)
     report = await evaluate(Step("ten", ten, verifier=is_ten), TASKS, faults=[OUTPUT])
-    assert report.to_pandas()["caught_by"].tolist() == ["step:is_ten"] * 2
+    assert report.to_pandas()["caught_by"].tolist() == ["is_ten"] * 2
     report.save(tmp_path / "trials.parquet")
     assert parquet.read_table(tmp_path / "trials.parquet")["task_id"].to_pylist() == ["t1", "t2"]
     report.save(tmp_path / "report.json")
