@@ -33,6 +33,10 @@ async def test_bulk_decision_covers_only_its_step(name: str, in_child: bool) -> 
         assert [row.status for row in await batch.rows()] == ["succeeded", "waiting"]
 
 
+def read_amount(inputs: dict[str, int]) -> int:
+    return inputs["amount"]
+
+
 def is_small(output: int) -> bool:
     """Refund at most 100."""
     return output <= 100
@@ -101,7 +105,7 @@ async def test_bulk_decision_by_check_reopens_a_row_that_may_not_wait() -> None:
 @pytest.mark.parametrize("retries", [0, 2])
 async def test_cause_of_a_failed_row_names_the_check_or_error(in_child: bool, retries: int) -> None:
     async def refund(ctx) -> int:
-        return await ctx.call(lambda: amount(ctx)) + 2 * ctx.attempt
+        return await ctx.call(read_amount, dict(ctx.task.inputs)) + 2 * ctx.attempt
 
     step = Step("refund", refund, verifier=[is_small, is_even], max_retries=retries)
     async with wrap(placed(step, in_child=in_child), store="memory") as coordinator:

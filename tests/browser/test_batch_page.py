@@ -102,7 +102,7 @@ def test_chart_filters_rows_and_runs_link_to_their_batch(
             await batch_of(shop, [{"id": f"T-{n}", "amount": n} for n in range(14)]).run()
 
     threaded.run(run())
-    page.driver.get(threaded.server.address.link)
+    page.driver.get(f"{threaded.server.address.link}#/")
     page.wait_for_text("T-5")
     page.screenshot("runs-of-batch")
     page.click(".run .pipe a")

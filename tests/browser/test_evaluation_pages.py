@@ -56,7 +56,7 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
 
     threaded.run(run_batch())
     page.driver.get(f"{server.url}/#token={BOSS}")
-    page.until("return location.hash === '#/'")
+    page.until("return location.hash === '#/batches'")
     page.js("location.hash = '#/batch/tickets'")
     page.wait_for_text("Audit the outputs")
     page.screenshot("audit-link")
@@ -104,7 +104,7 @@ def test_receipt_is_labelled_with_its_correct_value(
 
     threaded.run(run_batch())
     page.driver.get(f"{threaded.server.url}/#token={BOSS}")
-    page.until("return location.hash === '#/'")
+    page.until("return location.hash === '#/batches'")
     page.js("location.hash = '#/audit/october'")
     page.click("[data-draw]")
     page.until(HAS_IMAGE)

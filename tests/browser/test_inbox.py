@@ -52,7 +52,7 @@ def type_edit(page: Page, amount: object, text: str) -> None:
 
 def open_inbox(page: Page, threaded: Threaded, token: str = "") -> None:
     page.emulate(dark=False, width=1280, height=860)
-    page.driver.get(f"{threaded.server.url}/#token={token or threaded.server.address.token}")
+    page.driver.get(f"{threaded.server.url}/#token={token or threaded.server.address.token}#/")
     page.until("return document.getElementById('runs')")
     page.driver.switch_to.active_element.send_keys("r")
 
