@@ -6,13 +6,16 @@ import asyncio
 import logging
 import signal
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
 from agentraft_ray._cli.batch_audit import audit_command
+from agentraft_ray._cli.batch_compare import EXIT_CODES as COMPARISON_EXIT_CODES
+from agentraft_ray._cli.batch_compare import ComparisonReport, compare_command, report_options
 from agentraft_ray._cli.batch_definition import (
     default_batch_name,
     keep_prompt,
@@ -59,7 +62,15 @@ from agentraft_ray._protocol.records import OnReject, abbreviated
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
-from agentraft_ray.batch import AsyncBatch, BatchReport, BatchStatus, RowFilter, list_batches
+from agentraft_ray.batch import (
+    AsyncBatch,
+    BatchComparison,
+    BatchReport,
+    BatchRow,
+    BatchStatus,
+    RowFilter,
+    list_batches,
+)
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._outcomes import GONE
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
@@ -335,8 +346,58 @@ def retry(
     return job.execute(pipeline, plan, start, rows=rows)
 
 
+@batch.command(epilog=COMPARISON_EXIT_CODES)
+@click.argument("name")
+@pipeline_option
+@click.option(
+    "--sample", type=click.IntRange(1), default=200, show_default=True, help="The number of rows."
+)
+@click.option(
+    "--budget",
+    "total",
+    multiple=True,
+    metavar="NAME=N",
+    help="The experiment's budget: tokens or usd (default: as large as the batch's).",
+)
+@click.option(
+    "--read-only", multiple=True, metavar="TOOL", help="A tool that may run again. May be repeated."
+)
+@click.option("--yes", "-y", is_flag=True, help="Let all tools run that are not effects.")
+@report_options
+@verifier_option
+@cluster_option
+@quiet_option
+@partial(run_options, budget_flag="--row-budget")
+@json_option
+@store_options
+@prompt_options
+def experiment(
+    name: str,
+    pipeline: str,
+    sample: int,
+    read_only: tuple[str, ...],
+    yes: bool,
+    report: ComparisonReport,
+    **options: Any,
+) -> int:
+    """Try the current pipeline on random rows of a batch, and compare it with their outputs.
+
+    The batch stays as it is, and no effect starts. Repeat the command to continue after an
+    interruption, or with a larger --sample to add rows.
+
+    \b
+    Examples:
+      agentraft batch experiment november
+      agentraft batch experiment november --pipeline triage:with_new_prompt --max-loss 2
+      agentraft batch experiment november --prompt v2.txt --schema team.json --model openai:MODEL
+    """  # noqa: D301
+    job = _Job(name, output=None, overwrite=False, columns=(), dry_run=False, allow=(), **options)
+    comparison = job.experiment(pipeline, sample, read_only, confirm=yes)
+    return report.print(options["printer"], comparison)
+
+
 class _Job:
-    """One execution of `run` or `retry`. The arguments are those of `_execution_options`."""
+    """One execution of `run`, `retry` or `experiment`. See `_execution_options`."""
 
     def __init__(
         self,
@@ -428,6 +489,34 @@ class _Job:
             )
         return _exit_code(status)
 
+    def experiment(
+        self, pipeline: str, sample: int, read_only: tuple[str, ...], *, confirm: bool
+    ) -> BatchComparison:
+        """Run an experiment on the batch, and return its comparison."""
+        add_project_to_path()
+        with (
+            only_results_on_stdout(),
+            as_ctrl_c(signal.SIGTERM),
+            file_errors(),
+            self._warnings(),
+            self._coordinator(pipeline) as coordinator,
+        ):
+            try:
+                return coordinator.batch(name=self._name).experiment(
+                    sample=sample,
+                    budget=self._limits["budget"],
+                    read_only=read_only,
+                    confirm=confirm,
+                    progress=self._show_progress,
+                )
+            finally:
+                if self._line is not None:
+                    self._line.erase()
+
+    def _show_progress(self, status: BatchStatus) -> None:
+        if self._line is not None:
+            self._line.update(progress_text(status), status.done, status.total)
+
     def _open(self, coordinator: Coordinator, source: Mapping[str, Any]) -> AsyncBatch:
         opened = coordinator.batch(
             name=self._name, columns=self._columns, **source, **self._limits
@@ -483,11 +572,8 @@ class _Job:
             if self._line is not None:
                 self._printer.note(plan.summary)
 
-        def progress(status: BatchStatus) -> None:
-            if self._line is not None:
-                self._line.update(progress_text(status), status.done, status.total)
-
-        status = await start(opened, _Options(allow=self.allow, on_plan=on_plan, progress=progress))
+        options = _Options(allow=self.allow, on_plan=on_plan, progress=self._show_progress)
+        status = await start(opened, options)
         if self._output is not None and status.state in ("finished", "waiting"):
             if self._line is not None:
                 self._line.erase()
@@ -678,38 +764,54 @@ def rows_command(
 ) -> int:
     """List the rows of a batch with their run ids, for use with `agentraft show`.
 
-    --json also includes each row's inputs and effects.
+    --json has each row's whole inputs and its effects.
 
     \b
     Examples:
       agentraft batch rows november --status failed
+      agentraft batch rows november --wrong
       agentraft batch rows november --id "ZD #4411" --json
     """  # noqa: D301
     rows = with_client(
         deployment,
         lambda client: AsyncBatch(client, name).rows(
-            start=start, limit=limit, with_inputs=printer.as_json, **filters
+            start=start, limit=limit, with_inputs=True, **filters
         ),
     )
     if printer.as_json:
         printer.document({"rows": [row.to_dict() for row in rows]})
         return OK
-    texts = [
-        abbreviated(row.reason or ("" if row.output is None else str(row.output)), _MAX_CELL_CHARS)
-        for row in rows
-    ]
-    printer.table(
-        ("position", "id", "status", "run", "output or reason"),
-        [
-            (row.position, row.id, row.status, row.run_id, text)
-            for row, text in zip(rows, texts, strict=True)
-        ],
-    )
+    _print_rows(printer, rows)
     if len(rows) == limit:
         printer.note(f"For the next rows, add --start {rows[-1].position + 1}")
     elif missing := set(filters.get("ids") or ()) - {row.id for row in rows}:
         printer.note(f"No matching row has the id {', '.join(sorted(map(repr, missing)))}.")
     return OK
+
+
+def _print_rows(printer: Printer, rows: Sequence[BatchRow]) -> None:
+    columns: dict[str, list[Any]] = {
+        "position": [row.position for row in rows],
+        "id": [row.id for row in rows],
+        "status": [row.status for row in rows],
+        "run": [row.run_id for row in rows],
+        "input": [_cell(_input_text(row)) for row in rows],
+        "output or reason": [_cell(row.reason or row.output) for row in rows],
+    }
+    if any(row.answer is not None for row in rows):
+        columns["right answer"] = [_cell(row.answer) for row in rows]
+    printer.table(tuple(columns), list(zip(*columns.values(), strict=True)))
+
+
+def _input_text(row: BatchRow) -> str:
+    cells = {name: cell for name, cell in (row.inputs or {}).items() if str(cell) != row.id}
+    if len(cells) == 1:
+        return str(*cells.values())
+    return "; ".join(f"{name}: {cell}" for name, cell in cells.items())
+
+
+def _cell(value: object) -> str:
+    return abbreviated("" if value is None else str(value), _MAX_CELL_CHARS)
 
 
 @batch.command()
@@ -786,6 +888,7 @@ def export(
 
 
 batch.add_command(audit_command)
+batch.add_command(compare_command)
 batch.add_command(pause)
 batch.add_command(cancel_rows)
 

@@ -36,6 +36,9 @@ def filter_options(command: Command) -> Command:
     @click.option("--blocked", is_flag=True, help="Select the rows with a blocked action.")
     @click.option("--changed", is_flag=True, help="Select the rows whose input has changed.")
     @click.option("--stale", is_flag=True, help="Select the rows of other pipeline versions.")
+    @click.option(
+        "--wrong", is_flag=True, help="Select the rows whose output is known to be wrong."
+    )
     @functools.wraps(command)
     def with_filters(
         *args: Any,
@@ -46,6 +49,7 @@ def filter_options(command: Command) -> Command:
         blocked: bool,
         changed: bool,
         stale: bool,
+        wrong: bool,
         **kwargs: Any,
     ) -> Any:
         return command(
@@ -58,6 +62,7 @@ def filter_options(command: Command) -> Command:
                 blocked=blocked or None,
                 changed=changed or None,
                 stale=stale or None,
+                wrong=wrong or None,
             ),
             **kwargs,
         )

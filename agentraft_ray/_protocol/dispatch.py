@@ -34,6 +34,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.votes import Poll, describe_unusable, needs_field_count, standing
+from agentraft_ray._util.identity import is_experiment_run
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause, VerificationResult
 
@@ -166,7 +167,10 @@ def request_permit(run: Run, attempt: Attempt) -> None:
     history = run.state.history(attempt.step)
     has_failed = bool(history.rejections or history.errors or history.free_since)
     is_retry = has_failed and not history.has_abstained
-    run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name, is_retry))
+    scope = run.plan.scope(attempt.step)
+    if is_experiment_run(run_id := run.state.run_id):  # A bad version must not stop real runs.
+        scope = f"{run_id.partition('.')[0]}/{scope}"
+    run.command(AcquirePermit(run.open_call(attempt), scope, name, is_retry))
 
 
 def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:

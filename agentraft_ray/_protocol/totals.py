@@ -46,6 +46,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         score: See `BatchRow`, also for `finding`.
         cost: The run's cost, with the counts of input tokens that its view omits.
         answers: The models that have answered, or None if none is known.
+        reviewed_at: The Unix time at which a reviewer has supplied the result, or 0.
     """
 
     log_index: int = 0
@@ -74,6 +75,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     finding: str = ""
     cost: Cost = FREE
     answers: Answers | None = None
+    reviewed_at: float = 0.0
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -89,6 +91,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             finding=_finding(state),
             cost=state.cost,
             answers=_answers(state),
+            reviewed_at=_reviewed_at(state) if decisions.chosen else 0.0,
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
             has_acting_children=any(it.has_acted for it in state.started_children.values()),
@@ -133,12 +136,28 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def with_output(self, output: bytes | None) -> RunTotals:
-        """Return the totals with the run's encoded output, or unchanged if the output is large."""
-        return (
-            self
-            if output is None or len(output) > MAX_OUTPUT_BYTES
-            else msgspec.structs.replace(self, output=output)
-        )
+        """Return the totals with the run's encoded output, unless it is a model's large output."""
+        if output is None or (len(output) > MAX_OUTPUT_BYTES and not self.reviewed_at):
+            return self
+        return msgspec.structs.replace(self, output=output)
+
+
+def _reviewed_at(state: RunState) -> float:
+    """Return when a reviewer has entered the result, or accepted it instead of a human's value."""
+    last = state.plan.size - 1
+    if not state.is_committed(last):
+        return 0.0
+    chosen = state.decisions.choice(last, state.output_digest(last))
+    if chosen is None or chosen.about == "label" or chosen.is_bulk:
+        return 0.0
+    replaces_value = any(
+        it.kind == "accept"
+        and it.inputs == chosen.inputs
+        and it.output.digest != chosen.output.digest
+        for it in state.decisions.of(last)
+        if it.about == "label" or it.edited_by is not None
+    )
+    return chosen.at if chosen.edited_by is not None or replaces_value else 0.0
 
 
 def _score(state: RunState) -> float | None:

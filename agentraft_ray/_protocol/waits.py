@@ -233,7 +233,8 @@ def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:
     proposal = state.of(wait.step).proposal
     if proposal and proposal.certificate and proposal.certificate.has_fault:
         return f"a verifier of step {step!r} could not run."
-    if any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait)):
+    earlier = [it for it in earlier_decisions(state, wait) if not it.confirms(wait.subject)]
+    if any(it.is_refusal or not it.is_bulk for it in earlier):
         what = "start" if wait.about == "running" else "output"
         return f"a reviewer has decided on an earlier {what} of step {step!r}."
     return " ".join(map(describe_objection, state.objections()))

@@ -21,12 +21,17 @@ __all__ = [
     "digest",
     "digest_of_parts",
     "effect_key",
+    "experiment_prefix",
     "is_batch_run",
+    "is_experiment",
+    "is_experiment_run",
 ]
 
 _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 # The id of a batch row's run starts with the batch's name and the row's key.
 _BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")
+_EXPERIMENT = re.compile(r"[^.]+--exp-[0-9a-f]{12}(?:\.[0-9a-f]{24}(?:\..*)?)?")
+_EXPERIMENT_NAME_CHARS = 46  # The part of a batch's name that fits into its experiments' names.
 _DIGEST_BYTES = 32
 
 CHILD_RUN_ID = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
@@ -90,6 +95,21 @@ def is_batch_run(run_id: str) -> bool:
     The form is reserved, so no other run can have it.
     """
     return _BATCH_RUN_ID.match(run_id) is not None
+
+
+def experiment_prefix(batch: str) -> str:
+    """Return the start of the names of a batch's experiments. Six hexadecimal digits follow."""
+    return f"{batch[:_EXPERIMENT_NAME_CHARS]}--exp-{digest(batch.encode()).hex()[:6]}"
+
+
+def is_experiment(name: str) -> bool:
+    """Return True for the reserved name of an experiment, or the id of one of its runs."""
+    return "--exp-" in name and _EXPERIMENT.fullmatch(name) is not None
+
+
+def is_experiment_run(run_id: str) -> bool:
+    """Return True if a run or child run belongs to an experiment, and must have no effect."""
+    return is_experiment(run_id) and "." in run_id
 
 
 def digest(data: bytes | bytearray) -> bytes:

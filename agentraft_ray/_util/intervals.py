@@ -155,6 +155,59 @@ def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
     return Estimate(mean, max(-1.0, mean - margin), min(1.0, mean + margin))
 
 
+def sign_test(gained: int, lost: int) -> float:
+    """Return the two-sided p-value of McNemar's exact test, given the discordant pairs.
+
+    >>> round(sign_test(9, 1), 4), sign_test(0, 0)
+    (0.0215, 1.0)
+    """
+    fewer = min(gained, lost)
+    more = max(gained, lost)
+    return 1.0 if fewer == more else min(1.0, 2 * _beta_cdf(0.5, more, fewer + 1))
+
+
+def paired_change(gained: int, lost: int, labelled: int, differing: int, rows: int) -> Estimate:
+    """Return the change of a rate between two versions, from a sample of the rows that differ.
+
+    The change is the share of discordant rows times their balance. Each factor has an exact
+    interval, and they are combined by recovering their variances (Zou and Donner, Statistics in
+    Medicine 27 (2008), 1693-1702). The interval excludes 0 exactly if `sign_test` is below 0.05.
+
+    Args:
+        gained: The labelled rows that count towards the rate only in the new version.
+        lost: The labelled rows that count only in the old version.
+        labelled: The number of random rows that were labelled, among those that differ.
+        differing: The number of rows that differ.
+        rows: The number of all rows.
+
+    >>> print(paired_change(50, 20, 80, 600, 3000))
+    7.5 % (3.2 to 11.2)
+    """
+    if not labelled:
+        bound = Proportion(differing, rows).high
+        return Estimate(None if differing or not rows else 0.0, -bound, bound)
+    discordant = gained + lost
+    # A draw of all rows would have needed this many rows to find the labelled rows.
+    equivalent = round(rows * labelled / differing)
+    share = Proportion(discordant * differing, rows * labelled, equivalent).estimate
+    balance = Proportion(gained, discordant).estimate
+    rate = share.value or 0.0
+    middle = 2 * balance.value - 1 if balance.value is not None else 0.0
+
+    def margin(bound: float, *, is_outward: bool) -> float:
+        error = share.high - rate if is_outward else rate - share.low
+        return math.hypot(rate * (bound - middle), bound * error)
+
+    low = 2 * balance.low - 1
+    high = 2 * balance.high - 1
+    value = rate * middle
+    return Estimate(
+        value,
+        max(-1.0, value - margin(low, is_outward=low < 0)),
+        min(1.0, value + margin(high, is_outward=high > 0)),
+    )
+
+
 def critical_t(freedom: int) -> float:
     """Return the half-width of Student's t interval in standard errors, by degrees of freedom."""
     return math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray._protocol.records import HumanDecision, Note, Rerun, TaskRecord
+from agentraft_ray._protocol.records import ExperimentScope, HumanDecision, Note, Rerun, TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
@@ -74,7 +74,7 @@ class ChildRequest:
         replaced: See `decisions_for_child`.
         hint: The feedback for a run that does not exist yet, or "".
         position: The length of the parent's log before it has recorded this request.
-        follows_dropped: See `TaskRecord`.
+        follows_dropped: See `TaskRecord`, also for `experiment`.
         notes: The reviewers' notes for such a run.
     """
 
@@ -87,6 +87,12 @@ class ChildRequest:
     position: int
     follows_dropped: bool
     notes: tuple[Note, ...]
+    experiment: ExperimentScope | None = None
+
+    @property
+    def has_extras(self) -> bool:
+        """Whether the run's stored task has more than the `task`."""
+        return bool(self.hint or self.notes or self.follows_dropped or self.experiment)
 
     def record(self, limits: Limits) -> TaskRecord:
         """Return the stored form of the task and the hint."""
@@ -95,6 +101,7 @@ class ChildRequest:
             hint=self.hint,
             notes=self.notes,
             follows_dropped=self.follows_dropped,
+            experiment=self.experiment,
         )
 
     def limited(self, plan: Plan, spent: Cost) -> Plan:
@@ -260,7 +267,7 @@ class ChildRuns:
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            if child.replaced or child.hint or child.notes or child.follows_dropped:
+            if child.replaced or child.has_extras:
                 await coordinator.connection.call(_admit(coordinator, child))
             if mode != "start":
                 await coordinator.connection.call(
@@ -366,7 +373,7 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
         return
     plan = child.limited(compiled.plan, FREE)
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
-    if decisions or child.hint or child.notes or child.follows_dropped:
+    if decisions or child.has_extras:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
 
 

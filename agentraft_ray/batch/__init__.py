@@ -1,6 +1,7 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._comparison import BatchComparison, ComparedBatch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
@@ -18,12 +19,14 @@ __all__ = [
     "AnswerCounts",
     "AsyncBatch",
     "Batch",
+    "BatchComparison",
     "BatchInput",
     "BatchPlan",
     "BatchReport",
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "ComparedBatch",
     "PauseKind",
     "Risk",
     "RowFilter",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import date, datetime, time
 from decimal import Decimal, InvalidOperation
 from enum import Enum
@@ -14,19 +14,35 @@ from typing import Any, Union, get_args, get_origin
 
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
-from agentraft_ray._values.agreement import Comparer, Key, compares_fields
+from agentraft_ray._values.agreement import BLANK, Comparer, Key, Node, compares_fields
+from agentraft_ray._values.alignment import align
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.disputes import path_text
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Compare", "matches_answer", "readings_of"]
+__all__ = [
+    "UNKNOWN_STEP",
+    "Compare",
+    "differing_fields",
+    "differs_in_text",
+    "matches_answer",
+    "readings_of",
+]
 
 Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
 """A function of an output and a known answer: True if the output is right, None if unknown."""
 
+UNKNOWN_STEP = StepFunction(repr, OutputType.of_annotation(Any), is_async=False, key=None)
+"""The stand-in for the step in a process without the pipeline."""
+
+_MIN_TEXT_WORDS = 5  # Shorter text counts as a name, a class or a code.
+_MIN_TEXT_CHARS = 60  # The same for scripts without spaces.
 _NUMBER = re.compile(r"\b\d")
 _KINDS: dict[str, tuple[type, ...]] = {
     "text": (str,),
@@ -64,6 +80,9 @@ async def matches_answer(
         return verdict
     typed, readings = readings_of(answer, output, step, is_exact=is_exact)
     is_comparable = is_exact or _is_comparable(output, [*typed, *readings], step)
+    if not is_exact and (field := _only_field(output, answer)) is not None:
+        value = (fields_of(output) or {})[field]
+        is_comparable = _is_comparable(value, _readings(answer, value), step)
     if_different = False if is_comparable else None
     if step.key is not None:
         for reading in (*typed, *readings):
@@ -138,8 +157,20 @@ def _like(output: Any, answer: Any) -> Any:
     return answer
 
 
+def _only_field(output: Any, answer: Any) -> Any:
+    """Return the name of an output's only field if the answer is a plain value, or else None."""
+    fields = fields_of(output) or {}
+    is_json = isinstance(answer, str) and answer.lstrip().startswith("{")
+    if len(fields) != 1 or is_json or _is_record(answer):
+        return None
+    return next(iter(fields))
+
+
 def _readings(answer: Any, output: Any) -> list[Any]:
     """Return the values that a cell may stand for, because its type depends on the file format."""
+    if (field := _only_field(output, answer)) is not None:
+        value = (fields_of(output) or {})[field]
+        return [{field: reading} for reading in _readings(answer, value)]
     if isinstance(output, str):
         if isinstance(answer, float) and answer.is_integer():
             return [str(int(answer)), str(answer), answer]
@@ -152,6 +183,51 @@ def _readings(answer: Any, output: Any) -> list[Any]:
     with contextlib.suppress(InvalidOperation):
         return [Decimal(word), answer]
     return [answer]
+
+
+def differing_fields(first: Any, second: Any, key: Key | None, task: Task) -> list[str]:
+    """Return the paths of the fields that differ, without list indexes. "" is the whole value."""
+    node = Comparer(task, is_typed=False).of_output
+    try:
+        found = _differences(node(first, key), node(second, key), ())
+        return list(dict.fromkeys(path_text(path) for path, _ in found))
+    except Exception:  # noqa: BLE001 - as in a vote, a value that a key fails on is unusable
+        return []
+
+
+def differs_in_text(output: Any, answer: Any, shape: Shape) -> bool:
+    """Return True if an output is unlike an answer only where that has free text."""
+    node = Comparer(Task(""), is_typed=False).of_output
+    classes = shape.class_fields()
+    found = list(_differences(node(output), node(answer), ()))
+    return bool(found) and all(
+        path_text(path) not in classes and _is_free_text(expected) for path, expected in found
+    )
+
+
+def _is_free_text(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return any(map(_is_free_text, value))
+    if not isinstance(value, str):
+        return False
+    return len(value.split()) >= _MIN_TEXT_WORDS or len(value) >= _MIN_TEXT_CHARS
+
+
+def _differences(
+    found: Node, expected: Node, column: tuple[Any, ...]
+) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yield the path and the expected value of each field that differs."""
+    if found.key == expected.key:
+        return
+    if found.fields is not None and expected.fields is not None:
+        for name in found.fields | expected.fields:
+            parts = found.fields.get(name, BLANK), expected.fields.get(name, BLANK)
+            yield from _differences(*parts, (*column, name))
+    elif found.rows is not None and expected.rows is not None:
+        for row in align([found.rows, expected.rows]):
+            yield from _differences(row.get(0, BLANK), row.get(1, BLANK), column)
+    else:
+        yield column, expected.value
 
 
 async def _key_digest(key: Key | None, value: Any, task: Task) -> bytes | None:

@@ -25,6 +25,8 @@ from agentraft_ray.batch._outcomes import (
     read_output,
     refresh,
 )
+from agentraft_ray.batch._own_outputs import is_untouched
+from agentraft_ray.checkpoint._batches.right_answers import OwnOutput
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.checkpoint._log.edits import edit_json
 from agentraft_ray.client import Client, Decision
@@ -57,7 +59,8 @@ async def send_label(
         client: The client of the batch's store.
         table: The batch.
         entry: The row.
-        label: The rejection of the audited output, or with the kind "discarded" its withdrawal.
+        label: The rejection or confirmation of the audited output, or with the kind "discarded"
+            the withdrawal of a label.
         value: The encoded correct output of the last step, if the auditor has entered one.
         compiled: The pipeline. Without it, a value replaces the result in `apply_unchecked`.
 
@@ -82,7 +85,7 @@ async def send_label(
         await _amend(client, run, made)
     if is_unchecked_correction(made[-1]):
         await table.transact(list_row)
-    return made[-1].kind == "accept" and not made[-1].needs_approval
+    return made[-1].edited_by is not None and not made[-1].needs_approval
 
 
 async def _decisions_of_label(
@@ -98,6 +101,8 @@ async def _decisions_of_label(
         label, kind="accept", output=state.payload_of(value), edited_by=label.by
     )
     result = correctable(state)
+    if label.kind == "accept" and not _may_confirm(state, label):
+        label = replace(label, kind="discarded")
     if not (result and result.subject and state.subject(result.step) == (label.name, label.inputs)):
         # The auditor has seen no finding, so the inbox only offers the value to the next reviewer.
         return [replace(entered, needs_approval=True) if entered else label]
@@ -112,6 +117,20 @@ async def _decisions_of_label(
     present = decode_output(await read_output(client, state))
     is_equal = equality_digest(decode_output(value or b"")) == equality_digest(present)
     return [label if is_equal else replace(entered, needs_approval=True)]
+
+
+def _may_confirm(state: RunState, label: HumanDecision) -> bool:
+    """Return False if a confirmation would hide an approval, or contradict a later output."""
+    step = label.step
+    others = [it for it in state.decisions.of(step) if it.id != label.id]
+    if others and (others[-1].kind, others[-1].output.digest) == ("accept", label.output.digest):
+        return False
+    if not state.has_commit(step):
+        return True
+    chosen = state.decisions.choice(step, state.output_digest(step))
+    return state.output_digest(step) == label.output.digest or bool(
+        chosen and chosen.id == label.id
+    )
 
 
 async def _checked(
@@ -137,10 +156,15 @@ async def _amend(client: Client, run: RunDecisions, made: list[HumanDecision]) -
 def _labelled_without_log(label: HumanDecision, _: Head, entry: Entry) -> Entry:
     """Mark a row whose log has expired. Its next run treats the decision as lost, and waits."""
     cause = objection_cause(replace(label, note="Its log has expired, so it cannot be corrected."))
-    if label.kind == "discarded":
+    if label.kind != "discarded":
+        own = entry.own
+        if is_untouched(entry) and entry.output is not None:  # No log can provide it later.
+            own = OwnOutput("shipped", entry.output)
+        decided = tuple(dict.fromkeys((*entry.decided, label.name)))
+        entry = replace(entry, decided=decided, own=own)
+    if label.kind != "reject":
         is_marked = entry.cause == cause["cause"]
         return replace(entry, cause_kind="", cause="", reason="") if is_marked else entry
-    entry = replace(entry, decided=tuple(dict.fromkeys((*entry.decided, label.name))))
     return replace(entry, **cause) if entry.status == "succeeded" else entry
 
 

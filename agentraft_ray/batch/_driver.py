@@ -150,7 +150,7 @@ class BatchDriver:
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._version = version
         self._generations = Generations(coordinator, table, version, self._budget)
-        self._grader = Grader(self._client, table, coordinator.compiled.functions[-1])
+        self._grader = Grader.of_pipeline(self._client, table, coordinator.compiled)
         self._rows: dict[int, _Work] = {}
         self._unresumable: set[int] = set()  # The positions of rows that wait because of an error.
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}

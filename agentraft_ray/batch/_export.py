@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Exporter",
     "check_destination",
+    "csv_cell",
     "input_urls",
     "is_workbook",
     "replaced_names",
@@ -60,6 +61,14 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
             "directory of Parquet files, end the path with a slash."
         )
     return suffix
+
+
+def csv_cell(value: object, *, escapes: bool = True) -> object:
+    """Return plain data as a CSV cell. With `escapes`, a spreadsheet evaluates no text."""
+    if isinstance(value, str) and escapes and FORMULA.match(value):
+        return value if _NEGATIVE_NUMBER.fullmatch(value) else f"'{value}"
+    is_json = isinstance(value, (list, dict, bool))
+    return json.dumps(value, ensure_ascii=False) if is_json else value
 
 
 def is_workbook(destination: str | os.PathLike[str]) -> bool:
@@ -183,10 +192,7 @@ class Exporter:
         return len(chunk)
 
     def _csv_cell(self, value: object) -> object:
-        if isinstance(value, str) and self._escapes and FORMULA.match(value):
-            return value if _NEGATIVE_NUMBER.fullmatch(value) else f"'{value}"
-        is_json = isinstance(value, (list, dict, bool))
-        return json.dumps(value, ensure_ascii=False) if is_json else value
+        return csv_cell(value, escapes=self._escapes)
 
     def _start_file(self) -> IO[Any]:
         self._folder.mkdir(parents=True, exist_ok=True)

@@ -309,6 +309,7 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         earlier=(last.cost, last.charged, last.attempts),
         earlier_extra=last.extra,
         grades=None,
+        own=None,
         steps={},
         answers=None,
     )

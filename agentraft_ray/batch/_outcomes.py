@@ -30,6 +30,7 @@ from agentraft_ray._result import RunResult, complete, status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._right_answers import with_reviewed
 from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
@@ -141,6 +142,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         wrong = objection_cause(totals.objections[-1])
         reason = f"{wrong['reason']} {cause['reason']}"
         cause = wrong if result.success else cause | {"reason": reason}
+    if totals.reviewed_at and totals.output is not None:
+        entry = with_reviewed(entry, totals.output, totals.reviewed_at)
     return replace(
         entry,
         status=result.status,
@@ -149,6 +152,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
         cost=cost + (Amount.of(totals.cost) - inherited_cost),
+        inherited=inherited_cost,
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
         effects=tuple(
             StoredEffect(
@@ -184,6 +188,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         first_reply=totals.first_reply,
         first_output=entry.first_output if totals.first_reply == entry.first_reply else None,
         grades=entry.grades if totals.log_index == entry.log_index else None,
+        own=entry.own if totals.log_index == entry.log_index else None,
         needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
         is_unverified=any(wait.is_unverified for wait in waits),
     )
@@ -265,7 +270,8 @@ def objection_cause(decision: HumanDecision) -> Cause:
 def is_unchecked_correction(decision: HumanDecision) -> bool:
     """Return True if an auditor's value replaces the result once its type has been checked."""
     is_value = (decision.about, decision.kind) == ("label", "accept")
-    return is_value and not (decision.is_settled or decision.needs_approval)
+    is_entered = is_value and decision.edited_by is not None
+    return is_entered and not (decision.is_settled or decision.needs_approval)
 
 
 def _result_cause(result: RunResult) -> Cause:

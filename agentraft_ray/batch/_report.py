@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterable, Iterator, Mapping
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN, REDRAWN, ROLLBACK, STOPPED
@@ -12,7 +12,7 @@ from agentraft_ray._protocol.records import Answers, StageUse
 from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.checkpoint._batches.counters import NOTHING
-from agentraft_ray.checkpoint._batches.table import Entry
+from agentraft_ray.checkpoint._batches.table import Entry, Grades
 from agentraft_ray.taxonomy import CostView
 
 __all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "report_of"]
@@ -35,12 +35,14 @@ class AnswerCounts:
         wrong: The rows whose result does not match it.
         no_result: The rows that failed, were held back, or had a reply that the step could not use.
         unmeasured: The rows whose result is unknown or cannot be compared with the answer.
+        differs: The rows whose free text is unlike a human's text, and may be right too.
     """
 
     right: int = 0
     wrong: int = 0
     no_result: int = 0
     unmeasured: int = 0
+    differs: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +107,11 @@ class BatchReport:
         without_verification: The outcomes of the first replies (in a vote, the first voter's), or
             None without known answers. A row is unmeasured if verification changed or stopped an
             earlier step, or blocked a call.
-        with_verification: The outcomes of the same rows as shipped, including human decisions.
+        with_verification: The outcomes of the same rows as shipped, including human decisions. An
+            output that waits only to protect a human's value counts as shipped.
+        before_review: The outcomes of the same rows before any human's decision.
+        selected_answers: The number of answers from reviews and comparisons. Those rows are no
+            random sample, so the counts are no error rate.
         retried: The part of `with_verification` that passed only after a retry, a later stage or
             a rollback, or None if no such row has a known answer. A longer search gets more wrong
             results past a weak check.
@@ -123,7 +129,9 @@ class BatchReport:
     cached_share: float | None
     without_verification: AnswerCounts | None
     with_verification: AnswerCounts | None
+    before_review: AnswerCounts | None
     retried: AnswerCounts | None
+    selected_answers: int
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as plain data for JSON."""
@@ -150,6 +158,16 @@ class BatchReport:
             yield f"  Input read from the prompt cache: {self.cached_share:.0%}"
         if self.redrawn:
             yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
+        yield from self._answer_lines()
+        if self.steps:
+            yield from _table("Steps:", self.steps)
+        if self.stages:
+            yield "Stages:"
+            for name, stage in self.stages.items():
+                yield f"  {name}"
+                yield f"    {_stage_text(stage)}"
+
+    def _answer_lines(self) -> Iterator[str]:
         before = self.without_verification
         after = self.with_verification
         if before is None or after is None:
@@ -158,18 +176,18 @@ class BatchReport:
             rows = {"without verification": before, "with verification": after}
             if self.retried is not None:
                 rows["  of these, retried"] = self.retried
+            if self.before_review is not None and self.before_review != after:
+                rows["before review"] = self.before_review
             yield from _table("Known answers:", rows)
+            if after.unmeasured:
+                yield "  An answer is unmeasured unless it is a whole output or its only field."
+            if self.selected_answers:
+                yield f"  {self.selected_answers:,} answers are from reviews or comparisons, so"
+                yield "  these counts are no error rate. An audit measures that."
             if before.unmeasured > after.unmeasured:
                 span = f"{before.wrong:,} to {before.wrong + before.unmeasured:,}"
                 yield f"  Without verification, {span} rows would be wrong. A row is unmeasured"
                 yield "  if verification intervened before the last step's first reply."
-        if self.steps:
-            yield from _table("Steps:", self.steps)
-        if self.stages:
-            yield "Stages:"
-            for name, stage in self.stages.items():
-                yield f"  {name}"
-                yield f"    {_stage_text(stage)}"
 
 
 def _stage_report(use: StageUse) -> StageReport:
@@ -194,10 +212,12 @@ def _stage_text(stage: StageReport) -> str:
 
 def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterator[str]:
     width = max(20, *map(len, rows))
-    columns = asdict(next(iter(rows.values())))
+    counts = [asdict(row) for row in rows.values()]
+    has_texts = any(row.get("differs") for row in counts)
+    columns = [name for name in counts[0] if name != "differs" or has_texts]
     yield title.ljust(width + 2) + "".join(f"{it.replace('_', ' '):>11}" for it in columns)
-    for name, row in rows.items():
-        yield f"  {name:<{width}}" + "".join(f"{count:>11,}" for count in astuple(row))
+    for name, row in zip(rows, counts, strict=True):
+        yield f"  {name:<{width}}" + "".join(f"{row[column]:>11,}" for column in columns)
 
 
 def _is_retried(entry: Entry) -> bool:
@@ -209,7 +229,8 @@ def _is_retried(entry: Entry) -> bool:
 async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
     outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
-    repaired, before, after, retried = (Counter[str]() for _ in range(4))
+    repaired, before, after, own, retried = (Counter[str]() for _ in range(5))
+    selected = 0
     cost = NOTHING
     extra = NOTHING
     blocked = 0
@@ -228,12 +249,14 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
             steps[name].update([_COLUMNS.get(how, "retry")] if how else [])
         for name, use in (entry.answers or Answers()).stages.items():
             stages[name] += use
-        if entry.is_gradable:
-            first, last = entry.grades or ("unmeasured", "unmeasured")
-            before[first] += 1
-            after[last] += 1
+        if entry.has_ended and (answer := entry.right_answer()) is not None:
+            grades = entry.grades or Grades()
+            before[grades.first] += 1
+            after[grades.result] += 1
+            own[grades.own] += 1
+            selected += answer.is_exact and answer.source in ("review", "comparison")
             if _is_retried(entry):
-                retried[last] += 1
+                retried[grades.result] += 1
     return BatchReport(
         rows=sum(outcomes.values()),
         outcomes=outcomes,
@@ -247,5 +270,7 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         cached_share=cost.cached_tokens / cost.input_tokens if cost.input_tokens else None,
         without_verification=AnswerCounts(**before) if before else None,
         with_verification=AnswerCounts(**after) if after else None,
+        before_review=AnswerCounts(**own) if own else None,
         retried=AnswerCounts(**retried) if retried else None,
+        selected_answers=selected,
     )

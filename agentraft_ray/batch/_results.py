@@ -69,7 +69,8 @@ class BatchRow:
             "; ", or None.
         probability: Their lowest `StepRun.probability`, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
-        answer: The row's value in `answer_column`, or None if it has no known answer.
+        answer: The row's right answer, or None if it is unknown. It is the latest value that an
+            auditor or reviewer has supplied, or else the value in `answer_column`.
     """
 
     id: str | None

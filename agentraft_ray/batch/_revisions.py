@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import GONE, as_withdrawn
+from agentraft_ray.checkpoint._batches.right_answers import Supplied
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
 __all__ = [
@@ -42,6 +43,7 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
             rejected_task=row.rejected_task,
             label=row.label if old is None else old.label,
             rank=None if old is None else old.rank,
+            supplied={} if old is None else old.supplied,
         )
         return placed(entry, row)
     if old.correction is not None and old.correction.task is not None:
@@ -64,7 +66,12 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     redo = entry.redo
     if row.narrowing is not None and row.narrowing.content == entry.content:
         dropped = tuple(name for name in entry.dropped if name not in row.narrowing.restored)
-        entry = replace(entry, content=row.content, dropped=dropped + row.narrowing.columns)
+        entry = replace(
+            entry,
+            content=row.content,
+            dropped=dropped + row.narrowing.columns,
+            supplied=_for_content(entry, row.content),
+        )
     if entry.status == "pending" and not entry.has_run and entry.content != row.content:
         # A driver that holds the earlier input can then no longer start the row.
         entry = replace(entry, content=row.content)
@@ -77,6 +84,15 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     if redo and (known is None or known.content != row.content):
         redo = replace(redo, is_named=False)  # The user selected the row with another input.
     return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
+
+
+def _for_content(entry: Entry, content: bytes) -> dict[str, Supplied]:
+    """Return the answers of a row whose input has a new digest, because it has lost columns."""
+    return {
+        step: replace(known, content=content)
+        for step, known in entry.supplied.items()
+        if known.content == entry.content
+    }
 
 
 def left(entry: Entry) -> Entry:

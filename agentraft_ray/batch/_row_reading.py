@@ -45,6 +45,7 @@ def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None
     """Return the public form of an entry, with its decoded output and the task of its run."""
     run_id = table.run_id(entry) if entry.has_run else None
     result = entry.result
+    known = entry.right_answer()
     answers = (result and result.answers) or Answers()
     return BatchRow(
         id=entry.id,
@@ -68,7 +69,7 @@ def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None
         model="; ".join(answers.models) or None,
         probability=answers.probability,
         inputs=None if task is None else decode_output(task.inputs),
-        answer=None if entry.answer is None else decode_output(entry.answer),
+        answer=decode_output(known.value) if known and known.value else None,
     )
 
 

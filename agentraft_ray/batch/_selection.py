@@ -37,6 +37,8 @@ class RowFilter(TypedDict, total=False):
         blocked: Whether the row has a blocked action.
         changed: A value of `BatchRow.input_changed`.
         stale: Whether the row's result or unfinished run has another version than the pipeline.
+        wrong: Whether the row's output is known to be wrong, by its right answer or a label. An
+            output that a human has corrected since still counts.
         where: A function that returns True for the rows to select.
     """
 
@@ -48,6 +50,7 @@ class RowFilter(TypedDict, total=False):
     blocked: bool | None
     changed: bool | None
     stale: bool | None
+    wrong: bool | None
     where: Callable[[BatchRow], bool] | None
 
 
@@ -61,6 +64,7 @@ class Selection:
     positions: set[int] | None
     version: str
     row_of: Callable[[Entry], Awaitable[BatchRow]]
+    is_wrong: Callable[[Entry], Awaitable[bool]] | None
 
     async def matches(self, entry: Entry) -> bool:
         """Return True if a row is selected."""
@@ -74,6 +78,7 @@ class Selection:
             and filters.get("blocked") in (None, entry.blocked > 0)
             and filters.get("changed") in (None, entry.input_changed)
             and filters.get("stale") in (None, entry.is_stale(self.version))
+            and (self.is_wrong is None or filters.get("wrong") == await self.is_wrong(entry))
             and (where is None or bool(where(await self.row_of(entry))))
         )
 
@@ -121,7 +126,7 @@ def may_select_unread(filters: RowFilter, size: int) -> bool:
         bool(statuses_of(filters, ["pending"]))
         and filters.get("ids") is None
         and (positions is None or any(int(position) >= size for position in positions))
-        and not any(map(filters.get, ("cause", "changed", "stale", "blocked")))
+        and not any(map(filters.get, ("cause", "changed", "stale", "blocked", "wrong")))
     )
 
 

@@ -16,11 +16,21 @@ from agentraft_ray.checkpoint._run_store import PruneReport, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
-__all__ = ["expire_copies", "join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]
+__all__ = [
+    "delete_experiment",
+    "expire_copies",
+    "expire_with_batch",
+    "join_lineage",
+    "lineage_table",
+    "prune",
+    "sweep",
+    "watch_lineage",
+]
 
 _PAGE = 500
 _LINEAGE = "lineage:"  # The prefix of a scheduled name that is not a run id.
 _COPIES = "copies:"  # The same for a deadline of an evaluation's batch.
+_EXPERIMENT = "experiment:"  # The same for an experiment, which expires with its batch.
 _EVALUATOR = "evaluator"  # The field of that batch with the lease of its latest evaluation.
 _RECHECK_SHARE = 0.05
 _MIN_RECHECK_S = 1.0
@@ -64,6 +74,12 @@ async def _delete_copies(store: RunStore, batch: str, lease: str) -> float | Non
         return None
     if await store.lease_alive(evaluator.decode()):
         return _IN_USE_RECHECK_S
+    await _delete_with_runs(store, batch)
+    return None
+
+
+async def _delete_with_runs(store: RunStore, batch: str) -> None:
+    table = BATCH_TABLE_PREFIX + batch
     rows = [f"{batch}.{field[1:]}" for field in await store.table_fields(table, "k")]
     for members in (await _members(store, rows)).values():
         for run_id in members:
@@ -71,9 +87,34 @@ async def _delete_copies(store: RunStore, batch: str, lease: str) -> float | Non
                 await store.delete_run(run_id)
             except StoreUnavailable:
                 raise
-            except StoreError:  # The job is unfinished or damaged.
+            except StoreError:  # The run is unfinished or damaged.
                 await store.erase_runs([run_id])
     await store.delete_table(table)
+
+
+async def expire_with_batch(store: RunStore, experiment: str, batch: str) -> None:
+    """Schedule the deletion of an experiment for the time when its batch no longer exists."""
+    name = f"{_EXPERIMENT}{experiment}:{batch}"
+    await store.schedule_sweeps({name: _recheck_s(store.retention.id_s)})
+
+
+async def delete_experiment(store: RunStore, name: str) -> None:
+    """Delete an experiment in any state, with the runs that would otherwise wait forever."""
+    waiting = list[str]()
+    before = None
+    while places := await store.list_runs("unfinished", _PAGE, before):
+        before = places[-1]
+        waiting += [place.run_id for place in places if place.run_id.startswith(f"{name}.")]
+    if waiting:
+        await store.erase_runs(waiting)
+    await _delete_with_runs(store, name)
+
+
+async def _sweep_experiment(store: RunStore, name: str, batch: str) -> float | None:
+    """Delete an experiment whose batch is gone, or return the seconds until the next try."""
+    if (await store.read_table(BATCH_TABLE_PREFIX + batch, []))[0]:
+        return _recheck_s(store.retention.id_s)
+    await delete_experiment(store, name)
     return None
 
 
@@ -92,7 +133,10 @@ async def _sweep_page(store: RunStore) -> bool:
     for name in names:
         if name.startswith(_COPIES):
             delays[name] = await _delete_copies(store, *name.removeprefix(_COPIES).rsplit(":", 1))
-    runs = await store.lifetimes([one for one in names if not one.startswith((_LINEAGE, _COPIES))])
+        elif name.startswith(_EXPERIMENT):
+            delays[name] = await _sweep_experiment(store, *name.split(":")[1:])
+    others = (_LINEAGE, _COPIES, _EXPERIMENT)
+    runs = await store.lifetimes([one for one in names if not one.startswith(others)])
     runs = {run_id: life for run_id, life in runs.items() if life.has_log}
     needed = await _needed(store, runs)
     for run_id, life in runs.items():

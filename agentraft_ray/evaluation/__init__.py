@@ -3,6 +3,7 @@
 from agentraft_ray._util.intervals import Estimate
 from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._audit.certification import PolicyOutcomes
+from agentraft_ray.evaluation._audit.comparison import ComparisonAudit, ComparisonItem
 from agentraft_ray.evaluation._audit.estimate import AuditEstimate, ErrorBreakdown
 from agentraft_ray.evaluation._audit.report import BoundReport, PolicyResult
 from agentraft_ray.evaluation._audit.rows import AuditItem
@@ -30,6 +31,8 @@ __all__ = [
     "AuditItem",
     "BoundReport",
     "Comparison",
+    "ComparisonAudit",
+    "ComparisonItem",
     "Disruption",
     "ErrorBreakdown",
     "Estimate",

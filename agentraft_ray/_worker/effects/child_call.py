@@ -25,6 +25,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo, HumanDecision, Rerun
 from agentraft_ray._result import EFFECTS_NOTE, RunResult
 from agentraft_ray._util.identity import child_record_id
+from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.child_runs import (
     ChildMode,
@@ -40,6 +41,7 @@ from agentraft_ray._worker.effects.siblings import Siblings, as_predecessor
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.execution import Pause
+from agentraft_ray._worker.journal.experiments import ExperimentInterceptor, stop_in
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.journal.recording import encode_actions
 from agentraft_ray._worker.journal.scopes import agent_step
@@ -48,6 +50,7 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BudgetExhausted,
     MaxRetriesExceeded,
+    NonRetryableError,
     OutputUndecided,
     RunExpired,
     RunNotFound,
@@ -417,12 +420,23 @@ class ChildCall(StepCall):
             status.index,
             self._history.has_dropped or self._siblings.has_replaced_effects,
             self._child.notes(hint),
+            self._child.replay.experiment,
         )
 
     @contextmanager
     def _as_parent(self) -> Iterator[None]:
         """Set the variables that a child inherits, because the calling thread may lack them."""
-        with assigned(agent_step, None), assigned(current_interceptor, self.execution.interceptor):
+        interceptor = self.execution.interceptor
+        is_evaluated = in_evaluation.get()
+        if isinstance(interceptor, ExperimentInterceptor):
+            # The child is known by its id. The tasks that it starts may later serve real runs.
+            interceptor = None
+            is_evaluated = False
+        with (
+            assigned(agent_step, None),
+            assigned(current_interceptor, interceptor),
+            assigned(in_evaluation, is_evaluated),
+        ):
             yield
 
     async def _deliver(self, event: CallEvent) -> None:
@@ -455,6 +469,8 @@ class ChildCall(StepCall):
             await execution.wait_outside(
                 self.scope, Pause(children=waits, children_due=result.resume_at)
             )
+        if request.experiment and (stop := stop_in(result.error or "")):
+            await execution.abort_with(NonRetryableError(stop))  # The step must not hide it.
         await self._note_result(result)
         return result
 

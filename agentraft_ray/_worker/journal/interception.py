@@ -1,4 +1,4 @@
-"""The hook through which an evaluation controls a run.
+"""The hook through which an evaluation or an experiment controls a run.
 
 Every function that the journal would call passes through `Interceptor.result` first, so an
 interceptor can keep effects from running and can inject faults. Recording, replay, verification and
@@ -21,13 +21,33 @@ from agentraft_ray.pipeline import Pipeline, StepContext
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
+    "BUILT_IN_READS",
     "ChangedArguments",
     "InjectedError",
     "InterceptedCall",
     "Interceptor",
     "Substitute",
     "current_interceptor",
+    "default_stub",
 ]
+
+BUILT_IN_READS = frozenset({"now", "random"})
+"""The names under which `StepContext.now` and `StepContext.random` are recorded."""
+
+_STUB_TEXT = "The action was carried out."
+
+
+def default_stub(output_type: OutputType | None) -> Any:
+    """Return the result of an effect that does not run, or None if its type has no such value."""
+    annotation = str if output_type is None else output_type.annotation
+    kind = getattr(annotation, "__origin__", annotation)
+    if kind is str:
+        return _STUB_TEXT
+    if kind is bool:
+        return True
+    if kind in (int, float, dict, list):
+        return kind()
+    return None
 
 
 class InjectedError(Exception):

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import product
 
 from agentraft_ray._protocol.messages import WaitEntry
-from agentraft_ray._util.identity import digest_of_parts, is_batch_run
+from agentraft_ray._util.identity import digest_of_parts, is_batch_run, is_experiment_run
 from agentraft_ray.checkpoint._encryption import Cipher
 
 
@@ -41,6 +41,8 @@ def index_entries(
     cipher: Cipher, run_id: str, entries: Iterable[WaitEntry], *, all_keys: bool = False
 ) -> tuple[str, ...]:
     """Return the stored form of a run's entries, under the current key or under all keys."""
+    if is_experiment_run(run_id):  # Nobody has to decide in an experiment.
+        return ()
     return tuple(
         name + cursor_of(run_id, entry)
         for entry in entries

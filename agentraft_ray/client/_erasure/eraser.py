@@ -104,7 +104,7 @@ async def erase(
     referenced = [f"The input file {location}" for location in sorted(scope.files)]
     return EraseReport(
         run_ids=tuple(sorted(scope.runs)),
-        rows=sum(map(len, scope.rows().values())),
+        rows=len(set().union(*scope.rows().values())),  # An experiment has its batch's keys.
         batches=tuple(sorted(scope.batches)),
         evaluations=tuple(sorted(set(map(evaluation_of, scope.jobs)))),
         remaining=(*referenced, *files, *unlinked, *sorted(scope.remaining), *_ALWAYS_REMAINING),

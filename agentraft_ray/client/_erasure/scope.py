@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from agentraft_ray._protocol.records import RunAdmitted, decode_record
-from agentraft_ray._util.identity import CHILD_RUN_ID
+from agentraft_ray._util.identity import CHILD_RUN_ID, experiment_prefix, is_experiment
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
 from agentraft_ray._worker.child_runs import outermost_run
 from agentraft_ray.checkpoint._batches.table import (
@@ -197,6 +197,10 @@ class RunGraph:
 
     async def complete(self, scope: ErasureScope) -> None:
         """Add everything that is linked to a scope."""
+        names = {*await batch_names(self._logs), *map(batch_of, self._links)}
+        experiments = set(filter(is_experiment, names))
+        for name in list(scope.batches):
+            scope.batches |= {it for it in experiments if it.startswith(experiment_prefix(name))}
         for name in scope.batches:
             with contextlib.suppress(BatchNotFound):
                 async for entries in (table := BatchTable(self._logs, name)).scan():
@@ -213,6 +217,10 @@ class RunGraph:
                 scope.files.update(self._locations.get(run_id, ()))
             for name, keys in scope.rows().items():
                 await self._add_rows(BatchTable(self._logs, name), keys, scope)
+                own = (it for it in experiments if it.startswith(experiment_prefix(name)))
+                for run_id in map(".".join, itertools.product(own, keys)):  # They share the keys.
+                    if run_id in self._links or await self._has_row(run_id):
+                        scope.runs.add(run_id)
             prefixes = set(map(job_prefix, scope.runs))
             scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
 

@@ -6,6 +6,7 @@ Messages use only counts, fixed words, and the names of batches and pipelines.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
@@ -15,7 +16,7 @@ import msgspec
 
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._util.identity import digest
+from agentraft_ray._util.identity import digest, is_experiment, is_experiment_run
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import AsyncBatch
@@ -126,7 +127,7 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
     reviews = await _review_waits(client)
     async for run_ids in _unfinished_runs_and(client, reviews):
         for run_id, meta in await live_metas(client.store, run_ids):
-            if meta.outcome in _SETTLED:
+            if meta.outcome in _SETTLED or is_experiment_run(run_id):
                 continue
             if meta.status != "finished":
                 active.add(batch_of(run_id))
@@ -142,7 +143,7 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
             if seen is not None:
                 found.runs[key] = seen
         await asyncio.sleep(0)
-    for name in reversed(await batch_names(client.logs)):
+    for name in itertools.filterfalse(is_experiment, reversed(await batch_names(client.logs))):
         with suppress(BatchNotFound, LogCorrupted):
             head = await BatchTable(client.logs, name).head()
             for warning in head.warnings:

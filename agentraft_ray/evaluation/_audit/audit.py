@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
-import json
 import statistics
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, get_args
 
 from agentraft_ray._protocol.impact import BY_HUMAN
+from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
@@ -17,8 +20,11 @@ from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._corrections import send_label
+from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import encoded_answer, text_of_id
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.batch._right_answers import labelled, with_added
+from agentraft_ray.batch._trained_rows import TrainedRows, add_batch, models_of
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.client._client import Client
@@ -30,7 +36,13 @@ from agentraft_ray.evaluation._audit.certification import (
     LabelledResult,
     PolicyOutcomes,
 )
-from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, is_outdated
+from agentraft_ray.evaluation._audit.drawing import (
+    MAX_SIZE,
+    ROWS_PER_WRITE,
+    Drawing,
+    is_outdated,
+    note_answers,
+)
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
     breakdown_of,
@@ -39,9 +51,8 @@ from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
 from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.report import BoundReport
-from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
+from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader, entered_value
 from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, add_batch, models_of
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
 from agentraft_ray.evaluation._measurement.report import VerifierReport
 from agentraft_ray.pipeline._operations import VerifierLike
@@ -147,6 +158,11 @@ class Audit:
             raise InvalidConfig(f"size must be from 1 to {MAX_SIZE:,}, got {size}.")
         if thresholds is not None and coordinator is None:
             raise InvalidConfig("thresholds require the coordinator (--all-voters).")
+        if is_experiment(self._table.name):
+            raise InvalidConfig(
+                f"An audit must be of a batch, got the experiment {self._table.name!r}. Label the "
+                "rows that differ with `agentraft batch compare --draw`, or ComparisonAudit."
+            )
         sample = await self._store.sample()
         replayer = None
         is_new = again or not sample.size
@@ -223,6 +239,9 @@ class Audit:
     ) -> None:
         """Durably record a row's label, which overrides its author's last label or a known answer.
 
+        A confirmed or entered value becomes the row's right answer. It grades every later version,
+        whose output waits for review if it differs.
+
         A changed value of the last step corrects the row's result. Without a coordinator, that
         happens when the batch next runs. Any other wrong output is marked in the row's reason, or
         in the inbox if it is waiting. The step's later outputs then wait for review. Estimates use
@@ -289,31 +308,39 @@ class Audit:
         table = self._table
         positions = [row.position]
         [before] = await table.entries(positions)
-        was_wrong = row.is_labelled_wrong
-        row.judgment = judgment
-        row.value = value
-        await self._grader.grade(row, before, known)
-        corrected = value if row.is_labelled_wrong and row.is_last_step else None
-        run_id = row.run_id
-        compiled = self._grader.compiled
-        if row.is_labelled_wrong or was_wrong:
-            made = await self._reader.decision(row, labeller[0])
-            if await send_label(self._client, table, before, made, corrected, compiled):
-                run_id = table.run_id(before)  # A later run may have repeated the audited output.
+        with_label = partial(
+            labelled,
+            source="audit",
+            at=time.time(),
+            step=row.answered_step,
+            content=row.content,
+            is_revision=row.labeller is not None,
+        )
+        right = row.outputs[row.shown] if judgment == "right" else value
+        marks = {row.mark: judgment == "right"} if judgment in ("right", "wrong") else {}
+        row.labeller = labeller
+        row.is_unsure = judgment == "unsure"
+        await self._grader.grade(row, with_label(before, right, marks), known)
+        is_wrong = row.is_labelled_wrong and not row.is_unsure
+        marks |= {row.mark: False} if is_wrong else {}
+        corrected = value if is_wrong and row.is_last_step else None
+        is_right = None if row.is_unsure else not is_wrong
+        made = await self._reader.decision(row, labeller[0], is_right=is_right)
+        await send_label(self._client, table, before, made, corrected, self._grader.compiled)
+        entry = await table.update(row.position, lambda _, now: with_label(now, right, marks))
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             for stored in rows.values():
-                stored.judgment = judgment
-                stored.value = value
+                stored.is_unsure = row.is_unsure
                 stored.labeller = labeller
-                if corrected and row.is_result and stored.uncorrected is None:
+                if corrected and row.is_result and not stored.is_corrected:
                     sample.corrected += before.accepted != BY_HUMAN
-                if corrected and row.is_result:
-                    stored.uncorrected = run_id, row.outputs[row.shown]
-                await self._grader.grade(stored, before, sample)
+                    stored.is_corrected = True
+                await self._grader.grade(stored, entry, sample)
             sample.see(positions, await table.head())
 
         await self._store.change(known, store, positions)
+        await (await Grader.of(self._client, table, self._grader.compiled)).graded(entry)
 
     async def add_answers(self, answers: Mapping[Any, Any]) -> None:
         """Store known answers for the last step, as if they had been in the `answer_column`.
@@ -331,8 +358,6 @@ class Audit:
                 "the coordinator to Audit."
             )
         given = {text_of_id(key): encoded_answer(answer) for key, answer in answers.items()}
-        known = await self._store.sample()
-        head = await self._table.head()
         found = list[Entry]()
         async for entries in self._table.scan():
             found += [entry for entry in entries if entry.id is not None and entry.id in given]
@@ -342,21 +367,14 @@ class Audit:
                 f"{min(map(str, unknown))!r:.100}."
             )
 
-        async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
-            if head.version != sample.version:
-                sample.ledger.measure(version=head.version)
-            for entry in chunk.values():
-                if (row := rows.get(entry.position)) is None or not row.sample:
-                    row = rows[entry.position] = await self._reader.drawn(entry, Sample(), row)
-                row.answer = entry.content, given[entry.id] or b""
-                await self._grader.grade(row, entry, sample)
-            sample.see(chunk, head)
-
-        for start in range(0, len(found), ROWS_PER_WRITE):
-            chunk = {
-                one.position: one for one in found[start : start + ROWS_PER_WRITE] if given[one.id]
-            }
-            await self._store.change(known, store, [*chunk])
+        grader = Grader.of_pipeline(self._client, self._table, self._grader.compiled)
+        added = [
+            (one.position, partial(_with_added, value)) for one in found if (value := given[one.id])
+        ]
+        for start in range(0, len(added), ROWS_PER_WRITE):
+            entries = await self._table.update_many(added[start : start + ROWS_PER_WRITE])
+            await note_answers(self._store, self._grader, entries)
+            await asyncio.gather(*map(grader.graded, entries))
 
     async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
@@ -502,19 +520,18 @@ class Audit:
         return replace(report, errors=breakdown_of(shipped))
 
 
+def _with_added(value: bytes, _: Head, entry: Entry) -> Entry:
+    return with_added(entry, value)
+
+
 def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) -> bytes:
     """Return a labeller's correct value. A record or list may be given as JSON text."""
     if row.effects:
         raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
     shown = decode_output(row.outputs[row.shown])
     if fields:
-        value = Draft(shown, (), Shape.decode(row.shape)).answered(fields)
-    elif isinstance(value, str) and isinstance(shown, dict | list):
-        try:
-            value = json.loads(value)
-        except (ValueError, RecursionError) as error:
-            raise InvalidConfig(f"The value of a record or list must be JSON. {error}.") from None
-    return encode_output(value)
+        return encode_output(Draft(shown, (), Shape.decode(row.shape)).answered(fields))
+    return entered_value(value, shown)
 
 
 def _counted(rows: list[AuditRow]) -> list[AuditRow]:

@@ -19,7 +19,7 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.rows import AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
-__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "has_outcome", "is_outdated"]
+__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "has_outcome", "is_outdated", "note_answers"]
 
 MAX_SIZE = 10_000
 _SIZE = 500
@@ -186,16 +186,31 @@ class Drawing:
 
         async def save(sample: Sample, rows: dict[int, AuditRow]) -> None:
             if (stored := rows.get(row.position)) is not None and stored.results is None:
-                row.judgment = stored.judgment
-                row.value = stored.value
                 row.answer = stored.answer
+                row.is_unsure = stored.is_unsure
                 row.labeller = stored.labeller
-                row.uncorrected = stored.uncorrected
+                row.is_corrected = stored.is_corrected
                 rows[row.position] = row
                 if row.results:
                     await self.grader.grade(row, entry, sample)
 
         await self.store.change(known, save, [row.position])
+
+
+async def note_answers(store: SampleStore, grader: RowGrader, entries: Sequence[Entry]) -> None:
+    """Record that the user knows the right answers of some rows, and grade those in the sample."""
+    positions = [entry.position for entry in entries]
+    head = await grader.table.head()
+
+    async def note(sample: Sample, rows: dict[int, AuditRow]) -> None:
+        if head.version != sample.version:
+            sample.ledger.measure(version=head.version)
+        for entry in entries:
+            if entry.position in rows:
+                await grader.grade(rows[entry.position], entry, sample)
+        sample.see(positions, head)
+
+    await store.change(await store.sample(), note, positions)
 
 
 def has_outcome(entry: Entry) -> bool:

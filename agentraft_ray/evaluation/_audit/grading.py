@@ -7,16 +7,21 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from agentraft_ray._values.agreement import BLANK, Comparer, Node
-from agentraft_ray._values.alignment import align
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import path_text
-from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.versions import short_digest
-from agentraft_ray.batch._answers import Compare, matches_answer, readings_of
+from agentraft_ray.batch._answers import (
+    UNKNOWN_STEP,
+    Compare,
+    differing_fields,
+    differs_in_text,
+    matches_answer,
+    readings_of,
+)
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -26,7 +31,6 @@ from agentraft_ray.pipeline import Task
 __all__ = ["RowGrader"]
 
 _MAX_CLASS_CHARS = 80
-_UNKNOWN_STEP = StepFunction(repr, OutputType.of_annotation(Any), is_async=False, key=None)
 
 
 @dataclass(frozen=True)
@@ -40,13 +44,14 @@ class RowGrader:
 
     async def grade(self, row: AuditRow, entry: Entry, sample: Sample) -> None:
         """Update the grades of a row, unless they are current."""
-        row.known = entry.answer if entry.content == row.content else row.known
+        found = entry.right_answer(row.answered_step, row.content)
+        row.answer = found if found or entry.content == row.content else row.answer
         answer = row.known_answer
         source = row.judgment or row.value or (answer, sample.has_compare)
-        basis = short_digest((source, sorted(row.outputs)))
+        basis = short_digest((source, row.is_marked_right, sorted(row.outputs)))
         step = self._step(row.step, sample)
         is_labelled = row.judgment or row.value
-        has_key = step is not _UNKNOWN_STEP and (is_labelled or not sample.has_compare)
+        has_key = step is not UNKNOWN_STEP and (is_labelled or not sample.has_compare)
         is_improvable = self.compare or (has_key and not (row.grades and row.grades.is_final))
         if not row.shown or (row.grades and basis == row.graded and not is_improvable):
             return
@@ -54,7 +59,7 @@ class RowGrader:
         if row.judgment in ("wrong", "unsure"):
             row.grades = Grades({output: [""] for output in row.outputs})
         elif label := row.outputs[row.shown] if row.judgment else row.value:
-            row.grades = await (await self._comparison(row, step, label)).with_label()
+            row.grades = await (await self._comparison(row, step, label)).with_label(row)
         elif answer and (has_key or self.compare):
             row.grades = await (await self._comparison(row, step, answer)).with_answer(self.compare)
         elif answer and not sample.has_compare and (grade := self._batch_grade(row, entry)):
@@ -66,23 +71,23 @@ class RowGrader:
     def _batch_grade(self, row: AuditRow, entry: Entry) -> str:
         """Return "right" or "wrong" if the batch has compared this output and answer by the key."""
         is_same = (
-            (row.run_id, row.known_answer) == (self.table.run_id(entry), entry.answer)
+            (row.run_id, row.answer) == (self.table.run_id(entry), entry.right_answer())
             and row.is_result
             and entry.output in (None, row.outputs[row.shown])  # The table omits large outputs.
         )
-        grade = entry.grades[1] if entry.grades and is_same else ""
+        grade = entry.grades.result if entry.grades and is_same else ""
         return grade if grade in ("right", "wrong") else ""
 
     def _step(self, name: str, sample: Sample) -> StepFunction:
         if self.compiled is None or (at := self.compiled.plan.index_of(name)) is None:
-            return _UNKNOWN_STEP
+            return UNKNOWN_STEP
         at %= self.compiled.plan.width
         present = self.compiled.bound_digests(self.compiled.pipeline.block[at])
         # An edited key must not grade the outputs that certify the earlier key.
         is_edited = any(
             sample.digests.get(part) not in (None, present[part]) for part in ("key", "code")
         )
-        return _UNKNOWN_STEP if is_edited else self.compiled.functions[at]
+        return UNKNOWN_STEP if is_edited else self.compiled.functions[at]
 
     async def _comparison(self, row: AuditRow, step: StepFunction, correct: bytes) -> _Comparison:
         # Only a key reads the task.
@@ -104,13 +109,25 @@ class _Comparison:
     correct: Any
     is_label: bool
 
-    async def with_label(self) -> Grades:
+    async def with_label(self, row: AuditRow) -> Grades | None:
+        """Return the grades, or None if the shown output is free text that nobody has judged."""
         forms = {*map(canonical_bytes, self._forms())}
         equal = {at for at, output in self.outputs.items() if canonical_bytes(output) in forms}
         agreeing = {at for at, matches in (await self._matches(None)).items() if matches}
         # A key cannot judge a row in which the labeller has changed something that it ignores.
-        is_exact = self.shown in agreeing - equal or self.step is _UNKNOWN_STEP
-        return self.grades(equal if is_exact else equal | agreeing)
+        is_judged = row.labeller is not None or row.is_marked_right is not None
+        is_changed = is_judged and self.shown in agreeing - equal
+        right = equal if is_changed or self.step is UNKNOWN_STEP else equal | agreeing
+        if row.is_marked_right is False:
+            right -= {self.shown}
+        elif self.shown not in right and not is_judged and self._is_other_text(row):
+            return None
+        return self.grades(right)
+
+    def _is_other_text(self, row: AuditRow) -> bool:
+        shape = Shape.decode(row.shape)
+        output = self.outputs[self.shown]
+        return self.step.key is None and differs_in_text(output, self.correct, shape)
 
     async def with_answer(self, compare: Compare | None) -> Grades | None:
         matches = await self._matches(compare)
@@ -134,35 +151,12 @@ class _Comparison:
     def grades(self, right: set[bytes]) -> Grades:
         expected = self._forms()[0]
         wrong = {
-            at: sorted({"", *self._wrong_fields(output, expected)})
+            at: sorted({"", *differing_fields(output, expected, self.step.key, self.task)})
             for at, output in self.outputs.items()
             if at not in right
         }
-        is_final = len(self.outputs) == 1 or self.step is not _UNKNOWN_STEP
+        is_final = len(self.outputs) == 1 or self.step is not UNKNOWN_STEP
         return Grades(wrong, dict(_classes(expected, ())), has_value=True, is_final=is_final)
-
-    def _wrong_fields(self, output: Any, expected: Any) -> list[str]:
-        node = Comparer(self.task, is_typed=False).of_output
-        key = self.step.key
-        try:
-            return list(_differences(node(output, key), node(expected, key), ()))
-        except Exception:  # noqa: BLE001 - as in a vote, a value that a key fails on is unusable
-            return []
-
-
-def _differences(found: Node, expected: Node, column: tuple[Any, ...]) -> Iterator[str]:
-    """Yield the fields that differ, without the indexes of lists."""
-    if found.key == expected.key:
-        return
-    if found.fields is not None and expected.fields is not None:
-        for name in found.fields | expected.fields:
-            parts = found.fields.get(name, BLANK), expected.fields.get(name, BLANK)
-            yield from _differences(*parts, (*column, name))
-    elif found.rows is not None and expected.rows is not None:
-        for row in align([found.rows, expected.rows]):
-            yield from _differences(row.get(0, BLANK), row.get(1, BLANK), column)
-    else:
-        yield path_text(column)
 
 
 def _classes(value: Any, path: tuple[Any, ...]) -> Iterator[tuple[str, str]]:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import structs
 
 from agentraft_ray._protocol.records import HumanDecision, Payload
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.comparison import canonical_bytes
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._own_outputs import is_untouched, own_output
+from agentraft_ray.batch._right_answers import effects_of, mark_of
+from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -27,9 +30,15 @@ from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
-__all__ = ["AuditItem", "AuditReader"]
+__all__ = ["AuditItem", "AuditReader", "entered_value", "origin_of"]
 
 _MAX_GIVEN_CHARS = 100_000
+_KINDS: dict[bool | None, Literal["accept", "reject", "discarded"]] = {
+    True: "accept",
+    False: "reject",
+    None: "discarded",
+}
+_OF_COMPARISON = "log:compared"  # Like a review, the label is not from a random row.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +87,8 @@ class AuditReader:
     async def drawn(self, entry: Entry, sample: Sample, old: AuditRow | None) -> AuditRow:
         """Return a row as it is now, with the label and samples of `old` that still apply."""
         result = entry.result
-        run_id = self.table.run_id(entry, result.generation if result else None)
+        own = await self._own_result(entry)
+        run_id = self.table.run_id(entry, result.generation if result and not own else None)
         row = AuditRow(entry.position, entry.content, sample.id, run_id, sample.step)
         output = result.output if result else None
         replies = []
@@ -91,24 +101,12 @@ class AuditReader:
             output = (output if row.is_last_step else None) or log.committed
         elif sample.step:  # The table holds only the output of the last step.
             output = None
-        # Repairing the errors that an audit has found must not lower its estimate.
-        row.uncorrected = old.uncorrected if old else None
-        if output and row.is_last_step and row.uncorrected:
-            # In a later run, only the correction has kept a passing output from shipping.
-            held = (
-                it.data
-                for it in replies
-                if it.is_replaced or (it.verdict and it.verdict.passed and it.verdict.is_held)
-            )
-            corrected_run, original = row.uncorrected
-            # A run that only checks the stored outputs has copied the correction.
-            is_copied = any(
-                it.data == original and it.verdict and it.verdict.passed for it in replies
-            )
-            output = original if corrected_run == run_id or is_copied else next(held, output)
+        if own is not None and row.is_last_step:
+            output = own
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)
+            row.mark = mark_of(shown, effects_of(entry) if row.is_last_step else [])
         if entry.effects and row.is_last_step:
             actions = [effect.action(run_id) for effect in entry.effects]
             inputs = task_copy(entry.located(log.state.task)).inputs if log else {}
@@ -118,17 +116,28 @@ class AuditReader:
             )
         if old is not None:
             _inherit(row, old)
+        row.answer = entry.right_answer(row.answered_step)
         return row
 
-    async def decision(self, row: AuditRow, by: str) -> HumanDecision:
-        """Return the decision of a row's label. Only a wrong output binds later runs."""
+    async def _own_result(self, entry: Entry) -> bytes | None:
+        """Return the output that has passed, if a human's value has replaced or held it.
+
+        Repairing the errors that humans have found must not lower the estimate.
+        """
+        if is_untouched(entry) or not entry.has_ended:
+            return None
+        own = await own_output(self.client, self.table, entry)
+        return own.data if entry.status == "succeeded" or own.status == "held" else None
+
+    async def decision(self, row: AuditRow, by: str, *, is_right: bool | None) -> HumanDecision:
+        """Return the decision of a row's label, or for None the withdrawal of its label."""
         data = row.outputs[row.shown]
         inputs = b""
         if (log := await self._log(row)) is not None and log.index is not None:
             inputs = log.state.context_digest(log.index)
         return HumanDecision(
             id=digest_of_parts(row.step.encode(), row.content, row.shown).hex()[:32],
-            kind="reject" if row.is_labelled_wrong else "discarded",
+            kind=_KINDS[is_right],
             step=-1,  # The row's current run may have another plan.
             name=row.step,
             inputs=inputs,
@@ -162,14 +171,26 @@ class AuditReader:
             shape=row.shape,
         )
 
+    async def task_of(self, entry: Entry) -> tuple[dict[str, Any], str]:
+        """Return a row's inputs, and its task as text. Neither shows the work of any version."""
+        run_id = self.table.run_id(entry)
+        stored = (await self.client.logs.tasks([run_id])).get(run_id)
+        if stored is None:
+            return {}, f"The run has expired. The id of its row is {entry.id}."
+        task = task_copy(entry.located(stored))
+        lines = [f"{name}: {_cell_text(cell)}" for name, cell in task.inputs.items()]
+        return task.inputs, "\n".join([task.goal, *lines])[:_MAX_GIVEN_CHARS]
+
     async def labelled_cases(
         self, entry: Entry, row: AuditRow | None, grader: RowGrader, sample: Sample
     ) -> list[LabelledCase]:
         """Return the `cases` of a row that has a label or a known answer, or else none."""
-        if row is None or not (row.judgment or row.value):
-            if not (entry.has_run and (entry.answer or (row and row.answer))):
+        if row is None or row.labeller is None:
+            answer = entry.right_answer()
+            # The log has the decision of a reviewer, with the outputs that it is about.
+            if not entry.has_run or answer is None or origin_of(answer, row) is None:
                 return []
-            row = await self.drawn(entry, Sample(), row)
+            row = await self.drawn(entry, Sample(id=row.sample if row else ""), row)
         return await self.cases(row, entry, grader, sample)
 
     async def cases(
@@ -203,12 +224,30 @@ class AuditReader:
                 ErrorType.NONE if verdicts[data] else ErrorType.GOAL_DRIFT,
                 row.content.hex(),
                 log.state.plan.spec.name,
-                AUDIT,
+                origin_of(row.answer, row) or _OF_COMPARISON,
                 decode_output(row.correct) if row.correct else ...,
             )
             for data in outputs
             if data in verdicts
         ]
+
+
+def entered_value(value: Any, shown: Any) -> bytes:
+    """Return a labeller's encoded value for an output. A record or list may be JSON text."""
+    if isinstance(value, str) and isinstance(shown, dict | list):
+        try:
+            value = json.loads(value)
+        except (ValueError, RecursionError) as error:
+            raise InvalidConfig(f"The value of a record or list must be JSON. {error}.") from None
+    return encode_output(value)
+
+
+def origin_of(answer: RightAnswer | None, row: AuditRow | None) -> str | None:
+    """Return the `LabelledCase.origin` of an answer, or None for a review that was not drawn."""
+    is_drawn = row is not None and bool(row.sample)
+    if answer is None or is_drawn or answer.source in ("table", "audit"):
+        return AUDIT
+    return _OF_COMPARISON if answer.source == "comparison" else None
 
 
 def _located_request(log: StepLog, entry: Entry, output: bytes) -> VerifyInput:
@@ -231,6 +270,13 @@ def _arguments_text(arguments: Mapping[str, Any], inputs: Mapping[str, Any]) -> 
         return compact(json_value(located))
 
 
+def _cell_text(cell: Any) -> str:
+    try:
+        return compact(cell)
+    except FileUnavailable as error:
+        return str(error)
+
+
 def _by_key(verdicts: dict[bytes, bool], log: StepLog) -> dict[bytes, bool]:
     """Return whether each sample agreed with a right output, if its logged key decides that."""
     keys = {reply.data: reply.key for reply in log.replies if reply.data and reply.key}
@@ -240,21 +286,17 @@ def _by_key(verdicts: dict[bytes, bool], log: StepLog) -> dict[bytes, bool]:
 
 
 def _inherit(row: AuditRow, old: AuditRow) -> None:
-    row.answer = old.answer
+    row.is_corrected = old.is_corrected
     is_same_step = row.step == old.step or (row.is_last_step and old.is_last_step)
     if row.content != old.content or not is_same_step:
         return
     if (row.shown, row.effects) == (old.shown, old.effects):
-        row.judgment = old.judgment
-        row.value = old.value
+        row.is_unsure = old.is_unsure
         row.labeller = old.labeller
         # Keep the grades for a process without the pipeline. Its key may have changed.
         row.outputs = old.outputs
         row.graded = old.graded
         row.grades = old.grades and structs.replace(old.grades, is_final=False)
-    elif old.value and row.shown and not row.effects:
-        values = (decode_output(data) for data in (old.value, row.outputs[row.shown]))
-        row.value = old.value if len({*map(canonical_bytes, values)}) == 1 else None
     if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
         row.draws = old.draws
         row.digests = old.digests

@@ -1,4 +1,4 @@
-"""The stored sample and labels of a batch, which are encrypted, erased and deleted with it."""
+"""The stored sample of a batch, which is encrypted, erased and deleted with it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import msgspec
 from msgspec import field, msgpack
 
 from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, RightAnswer
 from agentraft_ray.checkpoint._batches.table import (
+    AUDIT_SAMPLE,
     CHUNK_ROWS,
     BatchTable,
     Head,
@@ -24,8 +26,6 @@ __all__ = ["AuditRow", "Grades", "Judgment", "Ledger", "Sample", "SampleStore"]
 
 T = TypeVar("T")
 Judgment = Literal["right", "wrong", "unsure"]
-
-_FIELD = "audit.sample"
 
 
 class _Positions(msgspec.Struct):
@@ -135,7 +135,7 @@ class Grades(msgspec.Struct, frozen=True):
 
 
 class AuditRow(msgspec.Struct, omit_defaults=True):
-    """A row as it was when it was drawn, with its label.
+    """A row as it was when it was drawn, with its grades.
 
     Attributes:
         content: The digest of the row's input.
@@ -144,9 +144,9 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
         shown: The digest of the output to label, or b"" if there is none.
         is_result: Whether that output has shipped.
         outputs: The encoded outputs, by digest.
-        value: The encoded correct value that a labeller has entered.
-        answer: A known answer that was added after the run, after the `content` that it answers.
-        known: The encoded value of the `answer_column`.
+        mark: The `mark_of` the shown output.
+        answer: The `Entry.right_answer` behind `grades`. It stays if the row's input changes.
+        is_unsure: Whether an auditor could not judge the shown output.
         grades: None if the row has neither a label nor a usable answer.
         graded: A digest of everything that `grades` were computed from.
         digests: The digests of the step that gave the `draws`.
@@ -154,7 +154,7 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
             until the policies have been replayed.
         fleet: The versions of the deployed verifiers that passed the output.
         labeller: The author and the session of the label, or None if they are unknown.
-        uncorrected: The run whose result an audit has corrected, and the earlier result.
+        is_corrected: Whether an audit has corrected the row's result.
         is_rechecked: Whether new verifiers have run on the stored outputs of the row.
         is_older: Whether the row first ran with another version of the pipeline.
     """
@@ -170,10 +170,9 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     is_result: bool = False
     effects: tuple[str, ...] = ()
     outputs: dict[bytes, bytes] = {}
-    judgment: Judgment | None = None
-    value: bytes | None = None
-    answer: tuple[bytes, bytes] | None = None
-    known: bytes | None = None
+    mark: bytes = b""
+    answer: RightAnswer | None = None
+    is_unsure: bool = False
     grades: Grades | None = None
     graded: str = ""
     digests: dict[str, str] = {}
@@ -181,9 +180,34 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     results: list[Replayed] | None = None
     fleet: tuple[str, ...] = ()
     labeller: tuple[str, str] | None = None
-    uncorrected: tuple[str, bytes] | None = None
+    is_corrected: bool = False
     is_rechecked: bool = False
     is_older: bool = False
+
+    @property
+    def answered_step(self) -> str:
+        """The key of the row's step in `Entry.supplied`."""
+        return LAST_STEP if self.is_last_step else self.step
+
+    @property
+    def is_marked_right(self) -> bool | None:
+        """A human's judgment of the shown output, or None."""
+        return self.answer.marks.get(self.mark) if self.answer else None
+
+    @property
+    def value(self) -> bytes | None:
+        """The encoded correct value that a human has supplied. It does not judge effects."""
+        is_usable = self.answer is not None and self.answer.is_exact and not self.effects
+        return self.answer.value if self.answer and is_usable else None
+
+    @property
+    def judgment(self) -> Judgment | None:
+        """The label of the shown output, unless a correct value replaces it."""
+        if self.is_unsure:
+            return "unsure"
+        if self.is_marked_right:
+            return "right"
+        return "wrong" if self.is_marked_right is False and self.value is None else None
 
     @property
     def is_labelled_wrong(self) -> bool:
@@ -196,8 +220,7 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
 
     @property
     def known_answer(self) -> bytes | None:
-        added = self.answer[1] if self.answer and self.answer[0] == self.content else None
-        return (added or self.known) if self.is_last_step else None
+        return self.answer.value if self.answer and not self.answer.is_exact else None
 
     @property
     def correct(self) -> bytes | None:
@@ -231,7 +254,7 @@ class SampleStore:
     async def sample(self) -> Sample:
         """Return the sample, which is empty before the first draw. Raises BatchNotFound."""
         await self._table.head()
-        data = (await self._table.read([_FIELD]))[1].get(_FIELD)
+        data = (await self._table.read([AUDIT_SAMPLE]))[1].get(AUDIT_SAMPLE)
         return msgpack.decode(data, type=Sample) if data else Sample()
 
     async def rows(self, positions: Sequence[int]) -> dict[int, AuditRow]:
@@ -276,4 +299,4 @@ class SampleStore:
 
 def _encoded(sample: Sample, rows: dict[int, AuditRow]) -> dict[str, bytes]:
     fields = {audit_field(position): msgpack.encode(row) for position, row in rows.items()}
-    return fields | {_FIELD: msgpack.encode(sample)}
+    return fields | {AUDIT_SAMPLE: msgpack.encode(sample)}

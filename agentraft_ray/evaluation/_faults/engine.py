@@ -38,9 +38,11 @@ from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
+from agentraft_ray.batch._experiment import Confirm, tool_names
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.batch._spooled import Spooled
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
     BatchTable,
@@ -80,7 +82,6 @@ from agentraft_ray.evaluation._faults.rows import (
 )
 from agentraft_ray.evaluation._faults.sandbox import Answer, NoVerifier, check_placement
 from agentraft_ray.evaluation._faults.scoring import Scorer, scorer_parameters
-from agentraft_ray.evaluation._faults.spooled import Spooled
 from agentraft_ray.evaluation._faults.stored_runs import StoredRuns
 from agentraft_ray.evaluation._faults.trials import (
     Evaluation,
@@ -94,9 +95,6 @@ from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
 
-
-Confirm = Callable[[Sequence[str]], bool]
-"""A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
 _MIN_JOBS_RETENTION_S = 3600  # The batch must not expire between its rounds.
@@ -265,11 +263,11 @@ async def evaluate(
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
         pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
-    independent = _names("independent_reads", independent_reads)
+    independent = tool_names("independent_reads", independent_reads)
     experiment = Experiment(
         compile=partial(_compiled, pipeline, run_budget, policy),
         faults=faults_named(faults),
-        steps=None if steps is None else _names("steps", steps),
+        steps=None if steps is None else tool_names("steps", steps),
         mode=mode,
         seed=seed,
         repeats=repeats,
@@ -282,10 +280,10 @@ async def evaluate(
         scorer=scorer,
         answer=answer,
         independent_reads=independent,
-        safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {}), world),
+        safety=Safety(tool_names("read_only", read_only) | independent, dict(stubs or {}), world),
         path=path,
     )
-    run_ids = sorted(_names("runs", runs))
+    run_ids = sorted(tool_names("runs", runs))
     reads_configured = bool(run_ids) and source is None and store is None and cluster is None
     if store in (None, "memory") and cluster is None:
         store = InMemoryCheckpointStore()  # It must outlast the confirmation of a tool.
@@ -326,17 +324,6 @@ def _compiled(
     pipeline: Pipeline | Step | str, budget: Budget | None, policy: PipelineOptions
 ) -> CompiledPipeline:
     return wrap(pipeline, store="memory", budget=budget, **policy).compiled
-
-
-def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[str]:
-    if isinstance(given, str):
-        raise InvalidConfig(
-            f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}]."
-        )
-    return frozenset(
-        item if isinstance(item, str) else getattr(item, "name", None) or item.__name__
-        for item in given
-    )
 
 
 def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:

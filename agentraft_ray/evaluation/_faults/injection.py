@@ -23,10 +23,12 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray._worker.journal.call import CallOutcome
 from agentraft_ray._worker.journal.interception import (
+    BUILT_IN_READS,
     ChangedArguments,
     InjectedError,
     InterceptedCall,
     Substitute,
+    default_stub,
 )
 from agentraft_ray._worker.journal.recording import encode_view
 from agentraft_ray._worker.journal.scopes import Scope
@@ -40,7 +42,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Disruption
 from agentraft_ray.evaluation._faults.recording import (
-    BUILT_IN_READS,
     Recording,
     Site,
     is_same_effect,
@@ -54,7 +55,6 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
 
-_STUB_TEXT = "The action was carried out."
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
 _OUTAGE_TRIES = 3
@@ -500,9 +500,7 @@ class TrialInterceptor:
         trace = call.spec.trace
         output_type = call.spec.output_type
         if trace is None or trace.name not in self.safety.stubs:
-            return Substitute(
-                call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation))
-            )
+            return Substitute(call.encode(default_stub(output_type)))
         value = self.safety.stubs[trace.name]
         if callable(value):
             arguments = dict(trace.arguments())
@@ -570,18 +568,6 @@ def _as_recorded(value: Any, like: Any) -> Any:
         if isinstance(like, str) and not isinstance(value, str)
         else value
     )
-
-
-def _empty(annotation: Any) -> Any:
-    """Return the default stub for a function with this return annotation."""
-    kind = getattr(annotation, "__origin__", annotation)
-    if kind is str:
-        return _STUB_TEXT
-    if kind is bool:
-        return True
-    if kind in (int, float, dict, list):
-        return kind()
-    return None
 
 
 def _like(received: Any, value: Any) -> Any:

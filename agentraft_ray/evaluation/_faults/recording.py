@@ -37,6 +37,7 @@ from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
@@ -47,9 +48,6 @@ from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
 
 __all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect", "read_recording"]
-
-BUILT_IN_READS = frozenset({"now", "random"})
-"""The names under which `StepContext.now` and `StepContext.random` are recorded."""
 
 _OWNER = "evaluation"
 _MAX_STATES = 64

@@ -10,6 +10,7 @@ from collections.abc import (
 )
 
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.batch._spooled import Spooled
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.evaluation._faults.rows import (
     Case,
@@ -17,7 +18,6 @@ from agentraft_ray.evaluation._faults.rows import (
     Experiment,
     TaskResult,
 )
-from agentraft_ray.evaluation._faults.spooled import Spooled
 from agentraft_ray.evaluation._faults.trials import (
     CleanRun,
     Evaluation,

@@ -15,6 +15,7 @@ from agentraft_ray._protocol.records import CheckRequested, SampleRecorded
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._batch import AsyncBatch
+from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,
 )
@@ -115,7 +116,7 @@ class StoredRuns:
                 )
             table = BatchTable(self.client.logs, batch)
             return [
-                (table.run_id(entry), entry.answer)
+                (table.run_id(entry), (entry.right_answer() or RightAnswer()).value)
                 async for entries in table.scan()
                 for entry in entries
                 if not entry.is_gone and not entry.is_erased

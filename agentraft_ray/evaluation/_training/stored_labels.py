@@ -9,11 +9,15 @@ from typing import Any
 
 from msgspec import structs
 
-from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN
+from agentraft_ray._protocol.impact import AGREED, AT_ONCE
 from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
+from agentraft_ray.batch._own_outputs import is_untouched
+from agentraft_ray.batch._right_answers import effects_of, mark_of
+from agentraft_ray.batch._trained_rows import add_rows
+from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -23,10 +27,9 @@ from agentraft_ray.errors import BatchNotFound, ErrorType, InvalidConfig, RunExp
 from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._audit.drawing import has_outcome
 from agentraft_ray.evaluation._audit.grading import RowGrader
-from agentraft_ray.evaluation._audit.rows import AuditReader
+from agentraft_ray.evaluation._audit.rows import AuditReader, origin_of
 from agentraft_ray.evaluation._audit.sample import AuditRow, SampleStore
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
-from agentraft_ray.evaluation._audit.trained_rows import add_rows
 from agentraft_ray.evaluation._training.dataset import LabelledOutput, row_keys
 from agentraft_ray.evaluation._training.sampling import RowSampler
 from agentraft_ray.evaluation._training.settings import MAX_ROWS
@@ -47,13 +50,12 @@ class _Row:
 
     @property
     def is_labelled(self) -> bool:
-        row = self.audited
-        return bool(self.entry.answer or (row and (row.judgment or row.value or row.answer)))
+        answers = map(self.entry.right_answer, {LAST_STEP, *self.entry.supplied})
+        return any(answer and origin_of(answer, self.audited) for answer in answers)
 
     @property
     def is_reviewed(self) -> bool:
-        entry = self.entry
-        return bool(entry.decided or entry.edited_by or entry.accepted == BY_HUMAN)
+        return not is_untouched(self.entry)
 
 
 @dataclass(frozen=True)
@@ -179,14 +181,14 @@ class BatchSample:
         denied = {output for output, one in decided.items() if not one.is_right}
         accepted = [one for one in reviews if decided[canonical_bytes(one.request.output)].is_right]
         entered = accepted[-1].request.output if accepted else ...
-        answer, is_right = _audit_label(row, log, step, data)
+        answer, is_right, origin = _right_answer(row, log, step, data)
         if answer is not ... and canonical_bytes(answer) in denied and accepted:
             answer = entered
             is_right = None
         if is_right is False and answer is ...:
             answer = entered
         if answer is not ... or is_right is not None:
-            case = replace(case, origin=AUDIT, answer=answer)
+            case = replace(case, origin=origin, answer=answer)
         elif accepted:
             case = replace(case, origin="log:approved", answer=entered)
         elif canonical_bytes(request.output) in denied:
@@ -256,20 +258,23 @@ def _question(case: LabelledCase) -> bytes:
     return canonical_bytes([request.step.name, request.task.inputs, dict(request.history)])
 
 
-def _audit_label(row: _Row, log: StepLog, step: str, output: bytes) -> tuple[Any, bool | None]:
-    """Return a row's audited or known answer or ``...``, and whether `output` is right or None."""
-    audited = row.audited
+def _right_answer(
+    row: _Row, log: StepLog, step: str, output: bytes
+) -> tuple[Any, bool | None, str]:
+    """Return a row's right answer or ``...``, whether `output` is right or None, and the origin."""
     is_last = log.index == log.state.plan.size - 1
-    known = row.entry.answer if is_last else None
-    is_same_step = audited and (audited.step == step or (audited.is_last_step and is_last))
-    if audited is None or not is_same_step or audited.content != row.entry.content:
-        return decode_output(known) if known else ..., None
-    if audited.judgment == "unsure":
-        return ..., None
-    if audited.judgment == "wrong":
-        return ..., False if output == audited.outputs[audited.shown] else None
-    correct = structs.replace(audited, known=known).correct
-    return decode_output(correct) if correct else ..., None
+    key = LAST_STEP if is_last else step
+    audited = row.audited
+    if audited and (audited.answered_step, audited.content) != (key, row.entry.content):
+        audited = None
+    answer = row.entry.right_answer(key)
+    origin = origin_of(answer, audited)
+    if answer is None or origin is None or (audited and audited.is_unsure):
+        return ..., None, AUDIT
+    if answer.is_exact or False not in answer.marks.values():
+        return decode_output(answer.value) if answer.value else ..., None, origin
+    mark = mark_of(output, effects_of(row.entry) if is_last else [])
+    return ..., answer.marks.get(mark), origin
 
 
 async def reviewed_outputs(client: Client) -> list[LabelledOutput]:

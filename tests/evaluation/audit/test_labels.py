@@ -106,8 +106,8 @@ async def test_cells_are_read_in_the_types_of_their_fields(
         assert [*(await audit.estimate()).errors.fields] == wrong
 
 
-async def test_one_column_is_not_the_answer_for_a_record() -> None:
-    async with audited([1], Step("read", lambda _: {"total": 1})) as (_, audit):
+async def test_one_column_is_not_the_answer_for_several_fields() -> None:
+    async with audited([1], Step("read", lambda _: {"total": 1, "tax": 0})) as (_, audit):
         await audit.draw()
         assert await errors(audit) == (0, 0)
         assert "1 known answers" in str(await audit.estimate())

@@ -1,4 +1,4 @@
-"""A list on disk, so that an evaluation's memory does not grow with its tasks and trials."""
+"""A list on disk, so that the memory of an evaluation or a comparison does not grow with it."""
 
 from __future__ import annotations
 

@@ -1,0 +1,125 @@
+"""Keeps the runs of a batch's experiment from acting on the world. See decision 0171.
+
+Such a run is known by its id, so no process that starts or recovers it can perform an effect.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from agentraft_ray._protocol.records import CallRecorded, ExperimentScope, GuardCheck
+from agentraft_ray._util.identity import is_experiment_run
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.shapes import Shape
+from agentraft_ray._worker.journal.interception import (
+    BUILT_IN_READS,
+    InterceptedCall,
+    Interceptor,
+    Substitute,
+    current_interceptor,
+    default_stub,
+)
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.errors import AgentRaftError, NonRetryableError
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.pipeline import Pipeline, StepContext
+
+__all__ = ["ExperimentInterceptor", "interceptor_for", "stop_in", "unconfirmed_tool"]
+
+_STOP = re.compile(r"an experiment cannot (call the unconfirmed tool|imitate the effect) '(.*?)'\.")
+_EMPTY = {"boolean": True, "date": dt.date.min, "array": [], "string": ""}
+
+
+def interceptor_for(run_id: str, scope: ExperimentScope | None) -> Interceptor | None:
+    """Return the interceptor for a step of a run, or None for an ordinary run."""
+    if is_experiment_run(run_id):
+        return ExperimentInterceptor(scope or ExperimentScope())
+    return current_interceptor.get()
+
+
+def stop_in(error: str) -> str:
+    """Return the sentence with which an experiment has stopped a run, or ""."""
+    found = _STOP.search(error)
+    return found[0] if found else ""
+
+
+def unconfirmed_tool(error: str) -> str | None:
+    """Return the name of the tool at which an experiment has stopped a run, or None."""
+    found = _STOP.search(error)
+    return found[2] if found and found[1].endswith("tool") else None
+
+
+class ExperimentInterceptor:
+    """The `Interceptor` that replaces effects, and stops at tools that may not be read-only."""
+
+    verifies = True
+    supplies_samples = False
+
+    def __init__(self, scope: ExperimentScope) -> None:
+        self._scope = scope
+
+    async def result(self, call: InterceptedCall) -> Substitute | None:
+        trace = call.spec.trace
+        if call.is_effect:
+            return Substitute(await self._receipt(call, trace.name if trace else ""))
+        allowed = self._scope.read_only
+        if trace is None or trace.kind != "tool" or allowed is None:
+            return None
+        if trace.name not in allowed and trace.name not in BUILT_IN_READS:
+            message = f"an experiment cannot call the unconfirmed tool '{trace.name}'."
+            await call.abort(NonRetryableError(message))
+        return None
+
+    async def _receipt(self, call: InterceptedCall, name: str) -> bytes:
+        """Return the batch's result of an equal effect, or else an empty value."""
+        for receipt in self._scope.receipts:
+            if (receipt.name, receipt.arguments) == (name, call.spec.arguments):
+                return receipt.data
+        try:
+            return call.encode(_placeholder(call.spec.output_type))
+        except (AgentRaftError, TypeError, ValueError):
+            message = f"an experiment cannot imitate the effect '{name}'."
+            await call.abort(NonRetryableError(message))
+
+    def output(self, ctx: StepContext) -> None:
+        return None
+
+    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+        return data
+
+    async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:
+        return None
+
+    def arguments(self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]) -> None:
+        return None
+
+    async def check(
+        self,
+        call: InterceptedCall,
+        guard: GuardCheck,
+        run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
+    ) -> list[RuleVerdict]:
+        return await run_rules()
+
+    def child(self, pipeline: Pipeline) -> Pipeline:
+        return pipeline
+
+
+def _placeholder(output_type: OutputType | None) -> Any:
+    stub = default_stub(output_type)
+    if stub is not None or output_type is None or output_type.shape.empty:
+        return stub
+    return output_type.validate(_empty(output_type.shape), "The placeholder")
+
+
+def _empty(shape: Shape) -> Any:
+    if shape.empty:
+        return None
+    if shape.options:
+        return shape.options[0]
+    if shape.kind == "record":
+        return {name: _empty(part) for name, part in shape.parts.items() if part.empty != "omitted"}
+    return 0 if shape.kind == "number" else _EMPTY.get(shape.type)

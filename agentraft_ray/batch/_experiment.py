@@ -1,0 +1,370 @@
+"""Runs a pipeline on some rows of a batch, in a batch of its own. See decision 0171.
+
+The experiment has the salt of its batch, so a row has the same key and content in both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import CallRecorded, ExperimentScope, Receipt
+from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_experiment
+from agentraft_ray._worker.journal.experiments import unconfirmed_tool
+from agentraft_ray._worker.journal.interception import BUILT_IN_READS
+from agentraft_ray.batch._comparing import audit_ranks, check_shapes, last_shape
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._layout import Layout
+from agentraft_ray.batch._renames import keyed_chunks
+from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchSettings,
+    BatchTable,
+    Entry,
+    Head,
+    Origin,
+    Transaction,
+    checked_settings,
+    experiments_of,
+)
+from agentraft_ray.checkpoint._holds import delete_experiment, expire_with_batch
+from agentraft_ray.checkpoint._log.inherited_retention import RETENTION_FIELD
+from agentraft_ray.checkpoint._retention import Retention
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
+from agentraft_ray.client import Client, Decision
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunNotFound, StoreError
+from agentraft_ray.limits import Budget
+
+__all__ = ["Confirm", "Experiment", "delete_experiments", "tool_names"]
+
+Confirm = Callable[[Sequence[str]], bool]
+"""A function that receives the names of undeclared tools, and returns whether they may run."""
+
+_Drive = Callable[[BatchTable, AsyncIterator[list[InputRow]]], Awaitable[BatchStatus]]
+
+_MAX_ROUNDS = 100  # The number of consecutive approvals in one row.
+_INSPECTED_ROWS = 20  # The number of the batch's runs whose tools are confirmed beforehand.
+_MAX_RECEIPT_BYTES = 256 * 1024  # For one row.
+
+
+def tool_names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[str]:
+    """Return the names of tools that are given as names or functions. Raises InvalidConfig."""
+    if isinstance(given, str):
+        raise InvalidConfig(
+            f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}]."
+        )
+    return frozenset(
+        item if isinstance(item, str) else getattr(item, "name", None) or item.__name__
+        for item in given
+    )
+
+
+@dataclass
+class Experiment:
+    """One call of `Batch.experiment`, which describes the attributes.
+
+    Attributes:
+        drive: Runs some rows of the experiment's table.
+    """
+
+    runner: CoordinatorPort
+    batch: BatchTable
+    drive: _Drive
+    sample: int
+    budget: Budget | None
+    read_only: frozenset[str]
+    confirm: bool | Confirm
+
+    async def run(self, reader: RowReader | None) -> str:
+        """Start or continue the experiment, and return its name.
+
+        Args:
+            reader: The present input, if the user has passed one.
+        """
+        await self._check()
+        changed = await self._changed_keys(reader)
+        while True:
+            table = await self._open(changed)
+            await self._run_rows(table)
+            if not (tools := await _unconfirmed_tools(table)):
+                return table.name
+            self._confirm(tools)
+            await delete_experiment(self._client.store, table.name)
+
+    @property
+    def _client(self) -> Client:
+        return self.runner.client
+
+    async def _check(self) -> None:
+        if type(self.sample) is not int or self.sample < 1:
+            raise InvalidConfig(f"sample must be a positive number of rows, got {self.sample!r}.")
+        if is_experiment(self.batch.name):
+            raise InvalidConfig(
+                f"An experiment must start from a batch, got the experiment {self.batch.name!r}."
+            )
+        checked_settings(budget=self.budget)
+        check_shapes(await last_shape(self.batch), self.runner.compiled.output_types[-1].shape)
+
+    async def _changed_keys(self, reader: RowReader | None) -> set[str]:
+        """Return the keys of the rows that have other content in the present input."""
+        changed = set[str]()
+        if reader is not None:
+            async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
+                contents = {row.key: row.content for row in rows}
+                positions = await self.batch.positions_of([*contents])
+                entries = await self.batch.entries([*positions.values()])
+                changed.update(it.key for it in entries if it.content != contents[it.key])
+        return changed
+
+    async def _open(self, changed: set[str]) -> BatchTable:
+        """Return the table of this version's experiment, with all of its rows."""
+        head = await self.batch.head()
+        table = await self._existing(head)
+        is_new = table is None
+        if table is None:
+            name = experiment_prefix(self.batch.name) + secrets.token_hex(3)
+            table = BatchTable(self._client.logs, name)
+        size = 0 if is_new else (await table.head()).size
+        rows, skipped = await self._draw(table, self.sample - size, changed, is_new=is_new)
+        if not (rows or size):
+            reasons = ", ".join(f"{count:,} {reason}" for reason, count in skipped.items())
+            raise InvalidConfig(
+                f"An experiment needs rows of another version, but batch {self.batch.name!r} has "
+                f"none ({reasons or 'no row has ended'}). Edit the pipeline, or run the batch."
+            )
+        self._confirm(await self._known_tools(rows))
+        if is_new:
+            await self._create(table, head)
+
+        def configure(own: Head) -> None:
+            assert own.origin is not None
+            own.origin = replace(own.origin, skipped=dict(skipped) or own.origin.skipped)
+            own.settings = self._settings(own.settings)
+
+        await table.change_head(configure)
+        for start in range(0, len(rows), CHUNK_ROWS):
+            await table.transact(partial(_add_rows, rows[start : start + CHUNK_ROWS]))
+        return table
+
+    async def _existing(self, head: Head) -> BatchTable | None:
+        compiled = self.runner.compiled
+        for name, own in (await experiments_of(self._client.logs, self.batch.name, head)).items():
+            if own.origin and (own.origin.version, own.origin.code) == (
+                compiled.version,
+                compiled.code,
+            ):
+                return BatchTable(self._client.logs, name)
+        return None
+
+    async def _create(self, table: BatchTable, head: Head) -> None:
+        store = self._client.store
+        compiled = self.runner.compiled
+        _, [retention] = await store.read_table(
+            BATCH_TABLE_PREFIX + self.batch.name, [RETENTION_FIELD]
+        )
+        await expire_with_batch(store, table.name, self.batch.name)
+        await table.create(
+            retention=Retention.decode(retention) if retention else None,
+            origin=Origin(self.batch.name, compiled.version, compiled.code),
+            salt=head.salt,
+            settings=replace(head.settings, canary=0),
+        )
+        await (await Layout.read(self.batch)).store(table)
+
+    def _settings(self, stored: BatchSettings) -> BatchSettings:
+        return replace(stored, **checked_settings(budget=self.budget))
+
+    async def _draw(
+        self, table: BatchTable, count: int, changed: set[str], *, is_new: bool
+    ) -> tuple[list[Entry], Counter[str]]:
+        """Return the next rows in a random order that starts with the audit's sample."""
+        skipped = Counter[str]()
+        if count <= 0:
+            return [], skipped
+        ranks = await audit_ranks(self.batch)
+        seed = table.name.encode()
+
+        def rank(entry: Entry) -> tuple[int, bytes]:
+            return ranks.get(entry.position, len(ranks)), digest_of_parts(seed, entry.key.encode())
+
+        drawn = list[tuple[tuple[int, bytes], int]]()
+        async for chunk in self.batch.scan(("succeeded", "waiting", "failed")):
+            entries = [it for it in chunk if it.has_ended and not it.is_gone]
+            taken = {} if is_new else await table.positions_of([it.key for it in entries])
+            for entry in entries:
+                if reason := self._reason_to_skip(entry, changed):
+                    skipped[reason] += 1
+                elif entry.key not in taken:
+                    drawn.append((rank(entry), entry.position))
+            if len(drawn) > 2 * count:
+                drawn = heapq.nsmallest(count, drawn)
+        positions = [position for _, position in heapq.nsmallest(count, drawn)]
+        rows = list[Entry]()
+        for start in range(0, len(positions), CHUNK_ROWS):
+            entries = await self.batch.entries(positions[start : start + CHUNK_ROWS])
+            tasks = await self._client.logs.tasks([*map(self.batch.run_id, entries)])
+            rows += [it for it in entries if self.batch.run_id(it) in tasks]
+        if len(rows) < len(positions):
+            skipped["whose log has expired"] = len(positions) - len(rows)
+        return rows, skipped
+
+    def _reason_to_skip(self, entry: Entry, changed: set[str]) -> str:
+        compiled = self.runner.compiled
+        if entry.input_changed or entry.key in changed:
+            return "whose input has changed"
+        # A first stage makes no row stale, so only an equal id is the same version.
+        if (entry.version, entry.code) == (compiled.version, compiled.code):
+            return "that already have this version"
+        return ""
+
+    async def _known_tools(self, rows: Sequence[Entry]) -> set[str]:
+        """Return the tools that the steps declare, and that the batch has called."""
+        tools = set[str]()
+        for step in self.runner.compiled.pipeline.block:
+            tools.update(getattr(step.fn, "undeclared_tools", ()))
+        for entry in rows[:_INSPECTED_ROWS]:
+            async for _, call in self._calls(self.batch.run_id(entry)):
+                if call.kind == "call" and call.details and call.details.kind == "tool":
+                    tools.add(call.details.name)
+        return tools - BUILT_IN_READS
+
+    def _confirm(self, tools: set[str]) -> None:
+        unknown = sorted(tools - self.read_only)
+        if not unknown or self.confirm is True:
+            return
+        if not (callable(self.confirm) and self.confirm(unknown)):
+            raise InvalidConfig(
+                "The tools of an experiment must be effects or read-only, got "
+                f"{', '.join(unknown)}. They would run again. List the safe ones in read_only= "
+                "(--read-only), make the others effects, or pass confirm=True (--yes)."
+            )
+        self.read_only |= tools
+
+    async def _calls(self, run_id: str) -> AsyncIterator[tuple[str, CallRecorded]]:
+        """Yield the calls of a run and its descendants, without those inside effects."""
+        children = dict[str, None]()
+        effects = list[bytes]()
+        with contextlib.suppress(RunNotFound, RunExpired):
+            async for _, record in self._client.logs.replay(run_id):
+                if not isinstance(record, CallRecorded):
+                    continue
+                if record.kind == "run":
+                    children[record.name] = None
+                elif record.kind == "effect":
+                    effects += [record.path] if record.path else []
+                    yield run_id, record
+                elif not record.path.startswith(tuple(effects)):
+                    yield run_id, record
+        for child in children:
+            async for found in self._calls(child):
+                yield found
+
+    async def _run_rows(self, table: BatchTable) -> None:
+        for _ in range(_MAX_ROUNDS):
+            status = await self.drive(table, self._inputs(table))
+            if status.state == "paused" or not await self._approve(table):
+                return
+
+    async def _inputs(self, table: BatchTable) -> AsyncIterator[list[InputRow]]:
+        """Yield the inputs of the experiment's rows that may not have started."""
+        async for entries in table.scan(("pending", "running")):
+            wanted = {entry.key: entry for entry in entries}
+            positions = await self.batch.positions_of([*wanted])
+            originals = await self.batch.entries([*positions.values()])
+            tasks = await self._client.logs.tasks([*map(self.batch.run_id, originals)])
+            rows = []
+            for original in originals:
+                own = wanted[original.key]
+                task = tasks.get(self.batch.run_id(original))
+                if original.is_erased:
+                    await table.transact(partial(_erase, own.position), [own.position])
+                elif task is not None and original.content == own.content:
+                    scope = await self._scope(original)
+                    task = replace(original.located(task), is_graded=True, experiment=scope)
+                    rows.append(InputRow(own.id, own.key, own.content, task, answer=own.answer))
+            if rows:
+                yield rows
+
+    async def _scope(self, original: Entry) -> ExperimentScope:
+        receipts = dict[tuple[str, bytes], Receipt]()
+        size = 0
+        if original.effects:
+            async for run_id, call in self._calls(self.batch.run_id(original)):
+                is_receipt = call.kind == "effect" and call.error is None
+                if is_receipt and call.details and call.output:
+                    size += call.output.size
+                    if size <= _MAX_RECEIPT_BYTES:
+                        data = await payload_data(self._client.logs, run_id, call.output, -1)
+                        name = call.details.name
+                        receipts[name, call.arguments] = Receipt(name, call.arguments, data)
+        allowed = None if self.confirm is True else tuple(sorted(self.read_only))
+        return ExperimentScope(allowed, tuple(receipts.values()))
+
+    async def _approve(self, table: BatchTable) -> bool:
+        """Give the routine approvals, so that later steps run. Return False if there are none."""
+        has_approved = False
+        async for entries in table.scan(["waiting"]):
+            run_ids = [table.run_id(entry) for entry in entries if entry.is_in_review]
+            has_approved |= any(await asyncio.gather(*map(self._approve_run, run_ids)))
+        return has_approved
+
+    async def _approve_run(self, run_id: str) -> bool:
+        has_approved = False
+        for wait in await self._client.waits(run_id):
+            if wait.cause != "approval":
+                continue
+            decision = Decision(wait.run_id, wait.id, "accept", by="experiment", is_bulk=True)
+            if wait.about == "question":
+                decision = Decision(wait.run_id, wait.id, "answer", "yes", by="experiment")
+            try:
+                await self._client.decide(decision)
+                has_approved = True
+            except StoreError:
+                raise
+            except AgentRaftError:  # For example, one of the step's verifiers could not run.
+                continue
+        return has_approved
+
+
+async def _add_rows(originals: Sequence[Entry], transaction: Transaction) -> None:
+    found = await transaction.find([original.key for original in originals])
+    for original, known in zip(originals, found, strict=True):
+        if known is None:
+            # The answers let the pipeline grade the row, for processes that lack its key.
+            entry = Entry(transaction.head.size, original.id, original.key, original.content)
+            transaction.add(replace(entry, answer=original.answer, supplied=original.supplied))
+
+
+async def _erase(position: int, transaction: Transaction) -> None:
+    transaction.erase(transaction.get(position))
+
+
+async def _unconfirmed_tools(table: BatchTable) -> set[str]:
+    tools = set[str]()
+    async for entries in table.scan(["failed"]):
+        tools.update(filter(None, (unconfirmed_tool(entry.reason) for entry in entries)))
+    return tools
+
+
+async def delete_experiments(client: Client, batch: BatchTable) -> None:
+    """Delete a batch's experiments, or one experiment. Raises InvalidConfig if one is running."""
+    found = await experiments_of(client.logs, batch.name)
+    if is_experiment(batch.name):
+        found = {batch.name: await batch.head()}
+    for name, head in found.items():
+        if await BatchTable(client.logs, name).is_driven(head):
+            raise InvalidConfig(f"The experiment {name!r} is running. Stop it first.")
+    for name in found:
+        await delete_experiment(client.store, name)

@@ -1,0 +1,70 @@
+"""Finds out whether the labels of a comparison may have shaped the new version."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agentraft_ray.batch._pairs import PairReader
+from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, experiments_of
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.pipeline._prompt import may_abstain
+
+__all__ = ["reason_for_optimism"]
+
+_TRAINED = "its labels have trained a classifier"
+_REUSED = "its labels have graded an earlier experiment"
+
+
+async def reason_for_optimism(
+    reader: PairReader, positions: Sequence[tuple[int, int]], draw: str
+) -> str:
+    """Return why the verdict on the rows at these old and new positions is optimistic, or "".
+
+    Labels that were given in the comparison's own `draw` are new, and cannot have shaped it.
+    """
+    for start in range(0, len(positions), CHUNK_ROWS):
+        chunk = positions[start : start + CHUNK_ROWS]
+        old = await reader.old.entries([at for at, _ in chunk])
+        new = await reader.new.entries([at for _, at in chunk])
+        earlier = []
+        for entry, other in zip(old, new, strict=True):
+            answer = entry.right_answer() or other.right_answer()
+            if answer is not None and answer.draw != draw:
+                if answer.draw:
+                    return _REUSED
+                if answer.at < reader.new_head.created_at:
+                    earlier.append(entry)
+        if earlier and await _has_trained(reader, earlier):
+            return _TRAINED
+        if earlier and await _has_graded(reader, earlier):
+            return _REUSED
+    return ""
+
+
+async def _has_trained(reader: PairReader, entries: Sequence[Entry]) -> bool:
+    version = await PipelineVersion.read(reader.new, reader.new_head.version)
+    if version is None:
+        return False
+    spec = version.plan.spec
+    voters = (voter for step in spec.block for stage in step.voters for voter in stage)
+    if not (spec.policies.verifier or any(map(may_abstain, voters))):
+        return False
+    from agentraft_ray.batch._trained_rows import TrainedRows  # noqa: PLC0415 - slow import
+
+    logs = reader.client.logs
+    trained = await TrainedRows.read(logs, ())
+    tasks = await logs.tasks([*map(reader.old.run_id, entries)]) if trained.columns else {}
+    for task in tasks.values():
+        if await trained.includes(task_copy(task)):
+            return True
+    return False
+
+
+async def _has_graded(reader: PairReader, entries: Sequence[Entry]) -> bool:
+    logs = reader.client.logs
+    for name, head in (await experiments_of(logs, reader.old.name, reader.old_head)).items():
+        is_earlier = head.created_at < reader.new_head.created_at
+        if is_earlier and await BatchTable(logs, name).positions_of([it.key for it in entries]):
+            return True
+    return False

@@ -1,0 +1,148 @@
+"""Reads what the pipeline itself has made of a row, before any human's decision."""
+
+from __future__ import annotations
+
+from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick, SentBack
+from agentraft_ray._protocol.impact import BY_HUMAN
+from agentraft_ray._protocol.records import (
+    Certificate,
+    CommandTaken,
+    DecisionApplied,
+    OutputProposed,
+    Payload,
+    Record,
+    RolledBack,
+    StepCommitted,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._batches.right_answers import OwnOutput
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.client import Client
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.errors import RunExpired, RunNotFound
+
+__all__ = ["is_untouched", "own_output"]
+
+_IN_REVIEW = OwnOutput("in_review")
+_FAILED = OwnOutput("failed")
+_UNKNOWN = OwnOutput("unknown")
+
+
+def is_untouched(entry: Entry) -> bool:
+    """Return True if no human's decision applies to a row's run."""
+    return not (entry.decided or entry.edited_by or entry.accepted == BY_HUMAN)
+
+
+async def own_output(client: Client, table: BatchTable, entry: Entry) -> OwnOutput:
+    """Return the own output of a row that `has_ended`. Most rows need no log."""
+    if entry.own is not None:
+        return entry.own
+    if is_untouched(entry):
+        if entry.status == "failed":
+            return _IN_REVIEW if entry.is_undecided else _FAILED
+        if entry.status == "waiting" and entry.finding:
+            return _IN_REVIEW
+        if entry.status == "succeeded" and entry.output is not None:
+            return OwnOutput("shipped", entry.output)
+    try:
+        return await _from_log(client, table.run_id(entry))
+    except (RunExpired, RunNotFound):
+        return _UNKNOWN
+
+
+async def _from_log(client: Client, run_id: str) -> OwnOutput:
+    reader = _Reader()
+    state = RunState(run_id)
+    async for after, _ in client.logs.replay(run_id, reader.take):
+        state = after
+    last = state.plan.size - 1
+    if reader.needs_human or not all(reader.has_passed.values()):
+        return _IN_REVIEW
+    if reader.decided - {last}:
+        return _IN_REVIEW
+    if last not in reader.outputs:
+        return _without_output(state, is_decided=last in reader.decided)
+    if state.impact.accepted == BY_HUMAN and not reader.has_copies and not reader.decided:
+        return _IN_REVIEW  # A human has decided in a child run.
+    data = await payload_data(client.logs, run_id, reader.outputs[last], state.index)
+    is_held = last in reader.held and not state.has_commit(last)
+    return OwnOutput("held" if is_held else "shipped", data)
+
+
+def _without_output(state: RunState, *, is_decided: bool) -> OwnOutput:
+    if state.finished is not None and state.finished.outcome == "succeeded" and not is_decided:
+        return _UNKNOWN  # A fork has copied only the human's value.
+    if state.finished is not None or is_decided:
+        return _FAILED
+    needs_human = any(wait.cause or wait.kind == "answer" for wait in state.parked or ())
+    return _IN_REVIEW if needs_human else _UNKNOWN
+
+
+class _Reader:
+    """A collector of each step's latest verdict before a human has changed the step's output.
+
+    Attributes:
+        decided: The steps whose outputs a human has changed. Their later records are ignored.
+        held: The steps whose outputs have waited to protect a human's value.
+        needs_human: Whether the run could not have continued without a human's judgment.
+        has_copies: Whether an earlier decision has accepted an equal output.
+    """
+
+    def __init__(self) -> None:
+        self.outputs: dict[int, Payload] = {}
+        self.has_passed: dict[int, bool] = {}
+        self.decided: set[int] = set()
+        self.held: set[int] = set()
+        self.needs_human = False
+        self.has_copies = False
+
+    def take(self, state: RunState, record: Record) -> None:
+        """Receive a record with the state before it."""
+        match record:
+            case CommandTaken(applied=True):
+                self._take_command(state, record)
+            case DecisionApplied() if record.step not in self.decided:
+                self._take_earlier_decision(state, record)
+            case OutputProposed(certificate=verdict) | StepCommitted(certificate=verdict) if (
+                verdict is not None and verdict.step not in self.decided
+            ):
+                self._take_verdict(state, verdict, record.output)
+            case RolledBack():
+                for step in {step for step, _ in record.removed} - self.decided:
+                    self.outputs.pop(step, None)
+                    self.has_passed.pop(step, None)
+
+    def _take_command(self, state: RunState, record: CommandTaken) -> None:
+        command = record.command
+        if isinstance(command, Answer):
+            question = state.of(record.step).questions.get(command.question)
+            is_approval = question is not None and question.cause == "approval"
+            self.needs_human |= not (command.is_default or (is_approval and command.text == "yes"))
+        elif isinstance(command, SentBack):
+            self.needs_human = True
+        elif isinstance(command, Deny | Edit | Pick):
+            self.decided.add(record.step)
+
+    def _take_earlier_decision(self, state: RunState, record: DecisionApplied) -> None:
+        step = record.step
+        progress = state.of(step)
+        if state.has_commit(step):  # A correction of the result.
+            self.decided.add(step)
+        elif progress.proposal is not None:  # The decision replaces a known wrong output.
+            self.outputs[step] = progress.proposal.output
+            self.has_passed[step] = True
+            self.decided.add(step)
+        else:
+            self.has_copies = True
+            is_disputed = progress.poll is not None and len(progress.poll.outputs) > 1
+            self.needs_human |= is_disputed and len(record.decision.seen_outputs) > 1
+
+    def _take_verdict(self, state: RunState, verdict: Certificate, output: Payload) -> None:
+        step = verdict.step
+        chosen = state.decisions.choice(step, output.digest)
+        if chosen is not None and chosen.edited_by is not None and not self.has_copies:
+            return
+        self.outputs[step] = output
+        self.has_passed[step] = verdict.passed
+        if verdict.is_held:
+            self.held.add(step)

@@ -1,0 +1,184 @@
+"""A row has one right answer, whoever has supplied it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import pytest
+
+from agentraft_ray import Step, StepContext, Vote, wrap
+from agentraft_ray.batch import AnswerCounts, AsyncBatch
+from agentraft_ray.evaluation import Audit
+from tests.batch.versions import Desk, enter_teams, team
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+VOTES = [None, Vote(["mini", "flash"])]
+
+
+async def wrong_ids(batch: AsyncBatch) -> list[int]:
+    return [int(row.id or "") for row in await batch.rows(wrong=True)]
+
+
+@dataclass
+class Sorted:
+    value: Any
+
+
+@pytest.mark.parametrize(
+    ("value", "cells", "counts"),
+    [
+        ("cards", ["cards", "cash", '{"value": "cards"}'], (2, 1, 0, 0)),
+        (7, ["7", 7.0, 8], (2, 1, 0, 0)),
+        (True, ["TRUE", "false"], (1, 1, 0, 0)),
+        ("cards", [3], (0, 0, 0, 1)),
+    ],
+)
+async def test_plain_answer_is_the_only_field(value: Any, cells: list[Any], counts: Any) -> None:
+    def sort(_: StepContext) -> Sorted:
+        return Sorted(value)
+
+    rows = [{"n": n, "gold": cell} for n, cell in enumerate(cells)]
+    async with wrap(Step("sort", sort), store="memory") as coordinator:
+        batch = coordinator.batch(rows, name="b", goal="Sort", answer_column="gold").aio
+        await batch.run()
+        report = await batch.report()
+    assert report.with_verification == AnswerCounts(*counts)
+    assert ("whole output or its only field" in str(report)) == bool(counts[3])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vote", VOTES)
+@pytest.mark.parametrize("has_pipeline", [True, False])
+async def test_labels_protect_and_grade_every_later_version(vote: Any, has_pipeline: bool) -> None:
+    desk = Desk(12)
+    old = desk.version("a", wrong={0, 1}, vote=vote)
+    batch = await desk.run(old)
+    await enter_teams(Audit(old if has_pipeline else old.client, "week"))
+    assert await wrong_ids(batch) == await wrong_ids(AsyncBatch(old.client, "week")) == [0, 1]
+
+    new = desk.version("b", wrong={1, 5, 6}, vote=vote)
+    status = await (batch := desk.batch(new)).retry(stale=True)
+    assert status.waiting == 2
+    assert [row.output for row in await batch.rows()] == [team(n) for n in range(12)]
+    assert await wrong_ids(batch) == await wrong_ids(AsyncBatch(new.client, "week")) == [1, 5, 6]
+    report = await batch.report()
+    assert (report.with_verification, report.before_review) == (
+        AnswerCounts(10, 2),
+        AnswerCounts(9, 3),
+    )
+    await (audit := Audit(new, "week")).draw(again=True)
+    estimate = await audit.estimate()
+    assert (estimate.labels, estimate.wrong, estimate.unlabelled) == (12, 3, 0)
+
+
+async def test_newest_human_value_wins_over_a_column_that_changes_no_row() -> None:
+    desk = Desk(2, has_answers=True)
+    coordinator = desk.version("a", wrong={0, 1})
+    batch = await desk.run(coordinator)
+    assert [row.output for row in await batch.rows(wrong=True)] == [team(1), team(2)]
+    await (audit := Audit(coordinator, "week")).draw()
+    first, _ = await batch.rows()
+    await audit.label(first.run_id, "right")
+    assert await wrong_ids(batch) == [1]
+    await coordinator.correct(first.run_id, "loans", by="ann")
+    await batch.run()
+    assert [row.answer for row in await batch.rows()] == ["loans", team(1)]
+    assert (await batch.to_arrow())["gold"].to_pylist() == [team(0), team(1)]
+    assert "1 answers are from reviews" in str(await batch.report())
+    await audit.draw()
+    assert (await audit.estimate()).wrong == 2
+
+
+async def test_reviewer_may_replace_a_confirmed_value_by_accepting_the_new_output() -> None:
+    desk = Desk(1)
+    await desk.run(old := desk.version("a"))
+    await enter_teams(Audit(old, "week"))
+    batch = desk.batch(new := desk.version("b", wrong={0}))
+    await batch.retry(stale=True)
+    assert await batch.accept() == 0
+    await new.accept((await batch.rows())[0].run_id, "sort", by="bob")
+    await batch.run()
+    [row] = await batch.rows()
+    assert (row.status, row.output, row.answer) == ("succeeded", team(1), team(1))
+    assert await wrong_ids(batch) == []
+
+
+async def test_confirmed_output_can_be_approved_in_bulk_and_keeps_its_approval() -> None:
+    desk = Desk(2)
+    batch = await desk.run(old := desk.version("a", needs_approval=True))
+    await old.accept((await batch.rows())[0].run_id, "sort", by="bob")
+    await batch.run()
+    await enter_teams(Audit(old, "week"))
+    assert await batch.accept() == 1
+    assert (await batch.run()).succeeded == 2
+    batch = desk.batch(desk.version("b", needs_approval=True))
+    await batch.retry(stale=True)
+    assert (await batch.rows())[0].status == "succeeded"
+
+
+async def test_answer_belongs_to_the_input_that_was_labelled() -> None:
+    desk = Desk(20)
+    batch = await desk.run(coordinator := desk.version("a"))
+    await (audit := Audit(coordinator, "week")).add_answers({0: "loans", 1: "loans"})
+    assert await wrong_ids(batch) == [0, 1]
+    assert (await AsyncBatch(coordinator.client, "week").report()).with_verification.wrong == 2
+    desk.rows[0]["text"] = "Another message"
+    batch = await desk.run(coordinator)
+    assert await wrong_ids(batch) == [1]
+    await audit.draw()
+    assert (await audit.estimate()).unlabelled == 19
+
+
+async def test_answers_outlive_a_dropped_column() -> None:
+    desk = Desk(2)
+    await desk.run(coordinator := desk.version("a", wrong={1}))
+    await Audit(coordinator, "week").add_answers({1: team(1)})
+    assert await wrong_ids(await desk.run(coordinator, columns=["id"])) == [1]
+
+
+async def test_row_that_is_marked_wrong_without_a_value_is_listed() -> None:
+    desk = Desk(2)
+    batch = await desk.run(coordinator := desk.version("a"))
+    await (audit := Audit(coordinator.client, "week")).draw()
+    run_id = (await batch.rows())[1].run_id
+    await audit.label(run_id, "wrong")
+    assert await wrong_ids(batch) == [1]
+    await audit.label(run_id, "unsure")
+    assert await wrong_ids(batch) == []
+
+
+async def test_reviewers_value_counts_in_an_audit_that_draws_its_row() -> None:
+    desk = Desk(1)
+    batch = await desk.run(coordinator := desk.version("a", wrong={0}))
+    await coordinator.correct((await batch.rows())[0].run_id, team(0), by="ann")
+    await (audit := Audit(coordinator, "week")).draw()
+    estimate = await audit.estimate()
+    assert (estimate.labels, estimate.wrong, estimate.unlabelled) == (1, 1, 0)
+
+
+LONG = ("The card has not yet been delivered", "The card was swallowed by a machine")
+
+
+@pytest.mark.parametrize(("annotation", "counts"), [(str, (0, 1)), (Literal[LONG], (1, 0))])
+async def test_other_free_text_differs_and_is_not_wrong(annotation: Any, counts: Any) -> None:
+    def version(number: int) -> Step:
+        def reply(_: StepContext) -> Any:
+            return LONG[number]
+
+        reply.__annotations__["return"] = annotation
+        return Step("reply", reply, version=str(number))
+
+    desk = Desk(1)
+    await desk.run(old := wrap(version(0), store=desk.store))
+    await (audit := Audit(old, "week")).draw()
+    await audit.label((await audit.unlabelled())[0].run_id, "right")
+    batch = desk.batch(new := wrap(version(1), store=desk.store))
+    assert (await batch.retry(stale=True)).waiting == 1
+    for opened in (AsyncBatch(new.client, "week"), batch):
+        found = (await opened.report()).with_verification
+        assert (found.wrong, found.differs) == counts
+    await audit.draw(again=True)
+    estimate = await audit.estimate()
+    assert (estimate.wrong, estimate.unlabelled) == counts
