@@ -96,6 +96,15 @@ _VERIFIERS = Suite(
         ),
     },
 )
+_VERSIONS = Suite(
+    "Can a comparison tell whether a new version is better?",
+    {
+        "verdicts": Entry("versions.verdicts:main", "How often do 80 labels find the better model?"),
+        "scale": Entry(
+            "versions.scale:main", "What does it cost to compare two large batches?", ("batch",)
+        ),
+    },
+)
 _HISTORY = Suite(
     "What do finished runs cost, and does the archive keep them?",
     {
@@ -213,6 +222,7 @@ SUITES = Suite(
         "chains": _CHAINS,
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
+        "versions": _VERSIONS,
         "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),
         "consensus": Entry(
             "consensus.command:main",

@@ -95,12 +95,15 @@ class Experiment:
         """
         await self._check()
         changed = await self._changed_keys(reader)
+        found = set[str]()
         while True:
             table = await self._open(changed)
             await self._run_rows(table)
-            if not (tools := await _unconfirmed_tools(table)):
+            if not (tools := await _unconfirmed_tools(table) - found):
                 return table.name
             self._confirm(tools)
+            found |= tools
+            # A run keeps the tools that it was started with, so the rows start again.
             await delete_experiment(self._client.store, table.name)
 
     @property

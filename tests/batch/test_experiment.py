@@ -58,7 +58,7 @@ class Payouts(Desk):
 
         async def pay(ctx: StepContext) -> str:
             if tool:
-                await ctx.call(look_up)
+                await ctx.call(look_up, name="look_up")
             return "Paid " + (await ctx.once("pay", transfer, ctx.task.inputs["cents"])).reference
 
         child = Pipeline([Step("pay", pay, approve_before=True)], name="payment")
