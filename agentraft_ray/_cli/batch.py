@@ -191,6 +191,14 @@ def _execution_options(command: Command) -> Command:
                 "--max-failure-rate."
             ),
         ),
+        click.option(
+            "--provider-jobs/--no-provider-jobs",
+            default=None,
+            help=(
+                "Buy first replies in the batch jobs of OpenAI and Anthropic, at half the price "
+                "and within a day. Ctrl-C leaves the jobs running. The setting is stored."
+            ),
+        ),
         verifier_option,
         cluster_option,
         click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing."),
@@ -570,7 +578,11 @@ class _Job:
     ) -> _Summary:
         def on_plan(plan: BatchPlan) -> None:
             if self._line is not None:
-                self._printer.note(plan.summary)
+                for line in (plan.summary, *plan.jobs):
+                    self._printer.note(line)
+                if plan.forecast is not None and plan.forecast.based_on:
+                    for line in str(plan.forecast).splitlines():
+                        self._printer.note(line)
 
         options = _Options(allow=self.allow, on_plan=on_plan, progress=self._show_progress)
         status = await start(opened, options)
@@ -931,6 +943,10 @@ def _print_status(
     )
     if status.reason:
         printer.line(status.reason)
+    for job in status.jobs:
+        printer.line(f"Job {job}")
+    if status.jobs and status.state != "running":
+        printer.line("The jobs continue at their providers. The batch's next run collects them.")
     for warning in status.warnings:
         printer.line(f"Warning: {warning}")
     if causes:

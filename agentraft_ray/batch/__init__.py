@@ -2,7 +2,9 @@
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
 from agentraft_ray.batch._comparison import BatchComparison, ComparedBatch
+from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
 from agentraft_ray.batch._results import (
@@ -27,7 +29,9 @@ __all__ = [
     "BatchState",
     "BatchStatus",
     "ComparedBatch",
+    "CostForecast",
     "PauseKind",
+    "ProviderJob",
     "Risk",
     "RowFilter",
     "RowOutcome",

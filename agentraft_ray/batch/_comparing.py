@@ -16,7 +16,13 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._answers import differing_fields
-from agentraft_ray.batch._comparison import Basis, BatchComparison, ComparedBatch, StoredDifference
+from agentraft_ray.batch._comparison import (
+    RISK,
+    Basis,
+    BatchComparison,
+    ComparedBatch,
+    StoredDifference,
+)
 from agentraft_ray.batch._optimism import reason_for_optimism
 from agentraft_ray.batch._pairs import Pair, PairReader, Side
 from agentraft_ray.batch._right_answers import effects_of
@@ -160,7 +166,7 @@ class _Evidence(NamedTuple):
     differing: int
     rows: int
 
-    def count(self, grade: Grade) -> tuple[int, int]:
+    def changes(self, grade: Grade) -> tuple[int, int]:
         """Return the numbers of rows in which only the new or only the old side has a grade."""
         gained = sum(row.new == grade != row.old for row in self.counted)
         lost = sum(row.old == grade != row.new for row in self.counted)
@@ -201,6 +207,7 @@ class _Totals:
             in_review=self.statuses["in_review"],
             failed=self.statuses["failed"],
             cost_per_row=per_row,
+            uses_jobs=bool(head.settings.provider_jobs),
         )
 
 
@@ -329,11 +336,10 @@ class _Tally:
             labels=len(evidence.counted),
             unlabelled=evidence.unlabelled,
             draws=draw.number if draw else 0,
-            right_change=paired_change(*evidence.count("right"), *sizes),
-            wrong_change=paired_change(*evidence.count("wrong"), *sizes),
-            p_value=sign_test(*evidence.count("right")),
-            ships_fewer=paired_change(gained, lost, *[len(self._differing)] * 2, self._rows).high
-            < 0,
+            right_change=paired_change(*evidence.changes("right"), *sizes),
+            wrong_change=paired_change(*evidence.changes("wrong"), *sizes),
+            p_value=sign_test(*evidence.changes("right")),
+            ships_fewer=lost > gained and sign_test(gained, lost) < RISK,
             optimism=await reason_for_optimism(reader, positions, draw_field(reader)),
             _differences=self._stored,
         )

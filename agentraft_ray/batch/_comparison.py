@@ -29,11 +29,18 @@ from agentraft_ray.taxonomy import CostView
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["Basis", "BatchComparison", "ComparedBatch", "StoredDifference", "check_table_path"]
+__all__ = [
+    "RISK",
+    "Basis",
+    "BatchComparison",
+    "ComparedBatch",
+    "StoredDifference",
+    "check_table_path",
+]
 
 Basis = Literal["all", "draw", "audit"]
 
-_RISK = 0.05
+RISK = 0.05
 _MAX_LISTED = 10
 _SOURCES = {
     "all": "the answers of all {} rows that differ",
@@ -111,6 +118,7 @@ class ComparedBatch:
         in_review: The rows that have needed a human's judgment.
         failed: The rows without an output.
         cost_per_row: The mean cost of a row's latest run, with the steps that it has kept.
+        uses_jobs: Whether the batch buys replies at the lower price of providers' jobs.
     """
 
     name: str
@@ -119,6 +127,7 @@ class ComparedBatch:
     in_review: int
     failed: int
     cost_per_row: CostView
+    uses_jobs: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,7 +189,7 @@ class BatchComparison:
         It is never better if it ships significantly fewer rows or more wrong outputs, and never
         worse if it ships significantly fewer wrong outputs.
         """
-        if self.unfinished or self.p_value >= _RISK:
+        if self.unfinished or self.p_value >= RISK:
             return "undecided"
         if (self.right_change.value or 0) > 0:
             return "undecided" if self.ships_fewer or self.wrong_change.low > 0 else "better"
@@ -326,4 +335,5 @@ def _side_cells(title: str, side: ComparedBatch) -> tuple[str, ...]:
     price = "unknown price" if cost.usd is None else f"${cost.usd:.6f}"
     tokens = f", {cost.tokens:,} tokens" if cost.tokens else ""
     counts = (f"{count:,}" for count in (side.shipped, side.in_review, side.failed))
-    return (title, side.name, *counts, price + tokens)
+    jobs = " (with providers' jobs)" if side.uses_jobs else ""
+    return (title, side.name, *counts, price + tokens + jobs)

@@ -87,13 +87,14 @@ class Experiment:
     read_only: frozenset[str]
     confirm: bool | Confirm
 
-    async def run(self, reader: RowReader | None) -> str:
+    async def run(self, settings: BatchSettings, reader: RowReader | None) -> str:
         """Start or continue the experiment, and return its name.
 
         Args:
+            settings: The batch's settings, with those that the user has passed this time.
             reader: The present input, if the user has passed one.
         """
-        await self._check()
+        await self._check(settings)
         changed = await self._changed_keys(reader)
         found = set[str]()
         while True:
@@ -110,12 +111,18 @@ class Experiment:
     def _client(self) -> Client:
         return self.runner.client
 
-    async def _check(self) -> None:
+    async def _check(self, settings: BatchSettings) -> None:
         if type(self.sample) is not int or self.sample < 1:
             raise InvalidConfig(f"sample must be a positive number of rows, got {self.sample!r}.")
         if is_experiment(self.batch.name):
             raise InvalidConfig(
                 f"An experiment must start from a batch, got the experiment {self.batch.name!r}."
+            )
+        stored = (await self.batch.head()).settings
+        if (settings.goal, settings.columns) != (stored.goal, stored.columns):
+            raise InvalidConfig(
+                "An experiment must keep the goal and the columns of its batch, because it runs "
+                "the stored rows. Run a sample under another name, and compare the two batches."
             )
         checked_settings(budget=self.budget)
         check_shapes(await last_shape(self.batch), self.runner.compiled.output_types[-1].shape)
@@ -154,7 +161,7 @@ class Experiment:
         def configure(own: Head) -> None:
             assert own.origin is not None
             own.origin = replace(own.origin, skipped=dict(skipped) or own.origin.skipped)
-            own.settings = self._settings(own.settings)
+            own.settings = replace(own.settings, **checked_settings(budget=self.budget))
 
         await table.change_head(configure)
         for start in range(0, len(rows), CHUNK_ROWS):
@@ -164,10 +171,8 @@ class Experiment:
     async def _existing(self, head: Head) -> BatchTable | None:
         compiled = self.runner.compiled
         for name, own in (await experiments_of(self._client.logs, self.batch.name, head)).items():
-            if own.origin and (own.origin.version, own.origin.code) == (
-                compiled.version,
-                compiled.code,
-            ):
+            tried = own.origin and (own.origin.version, own.origin.code)
+            if tried == (compiled.version, compiled.code):
                 return BatchTable(self._client.logs, name)
         return None
 
@@ -182,12 +187,9 @@ class Experiment:
             retention=Retention.decode(retention) if retention else None,
             origin=Origin(self.batch.name, compiled.version, compiled.code),
             salt=head.salt,
-            settings=replace(head.settings, canary=0),
+            settings=replace(head.settings, canary=0, provider_jobs=False),
         )
         await (await Layout.read(self.batch)).store(table)
-
-    def _settings(self, stored: BatchSettings) -> BatchSettings:
-        return replace(stored, **checked_settings(budget=self.budget))
 
     async def _draw(
         self, table: BatchTable, count: int, changed: set[str], *, is_new: bool

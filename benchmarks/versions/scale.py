@@ -53,8 +53,10 @@ async def _fill(url: str, size: int) -> None:
             for number in range(size)
         )
         async with wrap(_step(name), verifier=RulesVerifier(), store=url) as coordinator:
-            settings = {"id_column": "id", "answer_column": "gold", "goal": "Classify"}
-            await coordinator.batch(rows, name=name, **settings).aio.run()  # type: ignore[arg-type]
+            batch = coordinator.batch(
+                rows, name=name, id_column="id", answer_column="gold", goal="Classify"
+            )
+            await batch.aio.run()
 
 
 async def _work(url: str, job: str, size: int) -> None:
@@ -88,16 +90,11 @@ def _measured(url: str, job: str, size: int) -> Usage:
 def main(rows: int, repetitions: int) -> Results:
     """Compare two batches and write the rows that differ, or export both batches."""
     samples: dict[str, list[Usage]] = {"export": [], "compare": []}
-    with tempfile.TemporaryDirectory(prefix="versions-") as folder:
-        server = EmbeddedServer(Path(folder))
-        server.start()
-        try:
-            asyncio.run(_fill(server.url, rows))
-            for job in [*samples] * repetitions:
-                with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-                    samples[job].append(process.submit(_measured, server.url, job, rows).result())
-        finally:
-            server.stop()
+    with tempfile.TemporaryDirectory(prefix="versions-") as folder, EmbeddedServer(folder) as url:
+        asyncio.run(_fill(url, rows))
+        for job in [*samples] * repetitions:
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+                samples[job].append(process.submit(_measured, url, job, rows).result())
     export, compare = (
         Usage(
             statistics.median(one.seconds for one in found),

@@ -221,6 +221,13 @@ async def test_other_output_type_is_rejected_before_any_row_runs() -> None:
         await desk.batch(wrap(Step("sort", count), store=desk.store)).experiment()
 
 
+async def test_other_goal_is_rejected() -> None:
+    desk = Desk(1)
+    await desk.run(desk.version("a"))
+    with pytest.raises(InvalidConfig, match="must keep the goal"):
+        await desk.batch(desk.version("b"), goal="Sort well").experiment()
+
+
 async def test_budget_is_its_own_and_a_pause_prevents_a_verdict() -> None:
     desk = Desk(10, has_answers=True)
     limits = {"budget": Budget(tokens=100), "max_concurrency": 1}
