@@ -96,6 +96,17 @@ _VERIFIERS = Suite(
         ),
     },
 )
+_VERSIONS = Suite(
+    "Can a comparison tell whether a new version is better?",
+    {
+        "verdicts": Entry(
+            "versions.verdicts:main", "How often do 80 labels find the better model?"
+        ),
+        "scale": Entry(
+            "versions.scale:main", "What does it cost to compare two large batches?", ("batch",)
+        ),
+    },
+)
 _HISTORY = Suite(
     "What do finished runs cost, and does the archive keep them?",
     {
@@ -127,7 +138,12 @@ _PERFORMANCE = Suite(
         "bill": Entry(
             "performance.bill.command:main",
             "What do providers charge for a verified batch, and for a plain loop?",
-            ("anthropic", "openai"),
+            ("anthropic", "files", "openai"),
+        ),
+        "jobs": Entry(
+            "performance.jobs.command:main",
+            "How much memory do rows take while they wait for providers' jobs?",
+            ("openai",),
         ),
         "files": Entry(
             "performance.files.command:main",
@@ -213,6 +229,7 @@ SUITES = Suite(
         "chains": _CHAINS,
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
+        "versions": _VERSIONS,
         "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),
         "consensus": Entry(
             "consensus.command:main",

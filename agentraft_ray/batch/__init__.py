@@ -1,7 +1,10 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._comparison import BatchComparison, ComparedBatch
+from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
 from agentraft_ray.batch._results import (
@@ -18,13 +21,17 @@ __all__ = [
     "AnswerCounts",
     "AsyncBatch",
     "Batch",
+    "BatchComparison",
     "BatchInput",
     "BatchPlan",
     "BatchReport",
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "ComparedBatch",
+    "CostForecast",
     "PauseKind",
+    "ProviderJob",
     "Risk",
     "RowFilter",
     "RowOutcome",

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from agentraft_ray._util.display import cost_text, html_facts
 from agentraft_ray._values.codec import output_as_json
+from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.checkpoint._batches.statuses import (
     ROW_OUTCOMES,
     ROW_STATUSES,
@@ -71,7 +72,8 @@ class BatchRow:
             "; ", or None.
         probability: Their lowest `StepRun.probability`, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
-        answer: The row's value in `answer_column`, or None if it has no known answer.
+        answer: The row's right answer, or None if it is unknown. It is the latest value that an
+            auditor or reviewer has supplied, or else the value in `answer_column`.
     """
 
     id: str | None
@@ -125,6 +127,7 @@ class BatchStatus:
         reason: Why the batch is paused, interrupted or waiting for a node, or "".
         redacted_reason: The reason without the last failure, which may quote a row.
         warnings: Findings that do not stop the batch, such as the drift of a first stage.
+        jobs: The providers' jobs that the batch has not finished collecting, oldest first.
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.
@@ -156,6 +159,7 @@ class BatchStatus:
             limit is still growing. "overload": calls were refused or timed out. "latency": more
             rows only made each row slower. "input": rows are not read and started fast enough.
             "resources": no node has room for a step or model, which `reason` names.
+            "provider_jobs": the rows wait for `jobs`.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
         updated_at: When it last changed or was running, in seconds since the epoch.
@@ -170,6 +174,7 @@ class BatchStatus:
     reason: str
     redacted_reason: str = ""
     warnings: tuple[str, ...] = ()
+    jobs: tuple[ProviderJob, ...] = ()
     total: int | None
     done: int
     pending: int
@@ -213,6 +218,7 @@ class BatchStatus:
                 ("state", self.state),
                 ("reason", self.reason),
                 *(("warning", warning) for warning in self.warnings),
+                *(("job", str(job)) for job in self.jobs),
                 ("rows ended", ended),
                 *counts,
                 ("cost", cost_text(self.cost)),

@@ -199,6 +199,7 @@ class BatchPage {
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
       batch.bottleneck === "resources" && h("p", { class: "notice", role: "status" }, batch.reason),
+      batch.jobs.map((job) => h("p", { class: "notice job", role: "status" }, `Job ${job.id ?? "without an id"} of ${job.model} is ${job.state}: ${count(job.rows, "row")}, submitted ${duration(job.age_s)} ago.`)),
       batch.warnings.map((warning) => h("p", { class: "notice warning", role: "status" }, warning)),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", batch.pause_kind === "manual" ? " " : h("br"),
         "To continue, repeat the command or the program that started the batch.")));
