@@ -20,7 +20,7 @@ from agentraft_ray.serve._form import Form, field_of, form_of
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
 
-__all__ = ["audit_router"]
+__all__ = ["BatchName", "Session", "audit_router", "truncated"]
 
 _MAX_CHARS = 200_000
 
@@ -28,8 +28,10 @@ audit_router = APIRouter(
     prefix="/v1/batches/{name}/audit", tags=["batches"], responses=problems(404)
 )
 
-_Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="The name of the batch.")]
-_Session = Annotated[
+BatchName = Annotated[
+    str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="The name of the batch.")
+]
+Session = Annotated[
     str, Query(max_length=100, description="Distinguishes auditors who share a token.")
 ]
 
@@ -75,7 +77,7 @@ async def _audit(name: str, services: Serving, principal: Principal) -> Audit:
 
 @audit_router.get("", response_model=AuditView)
 async def read_audit(
-    name: _Name, services: Serving, principal: Reader, _: HeavySlot, session: _Session = ""
+    name: BatchName, services: Serving, principal: Reader, _: HeavySlot, session: Session = ""
 ) -> AuditView:
     """Return the measured errors of a batch, and the next row that no other auditor holds."""
     audit = await _audit(name, services, principal)
@@ -86,13 +88,13 @@ async def read_audit(
 
 @audit_router.post("", response_model=AuditView)
 async def draw_audit_sample(
-    name: _Name,
+    name: BatchName,
     services: Serving,
     principal: Operator,
     _: HeavySlot,
     again: bool = False,
     size: int | None = None,
-    session: _Session = "",
+    session: Session = "",
 ) -> AuditView:
     """Draw a sample, or extend it to `size` rows. With `again`, the sample is replaced."""
     audit = await _audit(name, services, principal)
@@ -102,12 +104,12 @@ async def draw_audit_sample(
 
 @audit_router.post("/labels", response_model=AuditView)
 async def label_audited_output(
-    name: _Name,
+    name: BatchName,
     body: AuditLabel,
     services: Serving,
     principal: Operator,
     _: HeavySlot,
-    session: _Session = "",
+    session: Session = "",
 ) -> AuditView:
     """Record the label of a sampled row. Only its author can revise it.
 
@@ -151,11 +153,12 @@ async def _item_view(item: AuditItem, services: Serving) -> AuditItemView:
         form = await form_of(services.client.logs, item.run_id, draft, item.encoded)
     except (RunExpired, RunNotFound):
         form = Form(item.run_id, (), (), field_of(draft, item.encoded))
-    effects = tuple(map(_truncated, item.effects))
-    return AuditItemView(item.run_id, item.row_id, form, _truncated(item.given), effects)
+    effects = tuple(map(truncated, item.effects))
+    return AuditItemView(item.run_id, item.row_id, form, truncated(item.given), effects)
 
 
-def _truncated(text: str) -> str:
+def truncated(text: str) -> str:
+    """Return the start of a long text, with a note on the rest."""
     rest = (
         f"\n[{len(text) - _MAX_CHARS:,} more characters are shown on the run's page]"
         if len(text) > _MAX_CHARS

@@ -42,6 +42,7 @@ __all__ = [
     "RowPage",
     "RowSort",
     "RowView",
+    "preview",
 ]
 
 RowSort = Literal["position", "id", "status", "attempts", "cost", "seconds"]
@@ -268,10 +269,10 @@ class BatchPages(AsyncBatch):
                 f"{effect.name} {abbreviated(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
                 for effect in entry.effects[:_MAX_FIELDS]
             ],
-            answer=None if public.answer is None else _preview(public.answer),
+            answer=None if public.answer is None else preview(public.answer),
         )
         if result is not None and result.output is not None and entry.status != "waiting":
-            row.output = _preview(decode_output(result.output))
+            row.output = preview(decode_output(result.output))
         try:
             await self._add_from_log(row, table, entry)
         except StoreError:
@@ -283,11 +284,11 @@ class BatchPages(AsyncBatch):
     async def _add_from_log(self, row: RowView, table: BatchTable, entry: Entry) -> None:
         if row.run_id is None:
             return
-        row.inputs = _preview(
+        row.inputs = preview(
             decode_output((await self._client.logs.first_record(row.run_id)).task.inputs)
         )
         if entry.status == "succeeded" and entry.output is None:
-            row.output = _preview((await self._rows(table, [entry]))[0].output)
+            row.output = preview((await self._rows(table, [entry]))[0].output)
         elif entry.status == "waiting" or entry.is_undecided:
             logs = self._client.logs
             waits = partial(bulk_waits, self._client, row.run_id)
@@ -316,16 +317,16 @@ def _period_view(period: Period) -> PeriodView:
 
 def _add_offer(row: RowView, offer: Offer) -> None:
     record, disputes, _ = offer.draft
-    row.output = _preview(record)
+    row.output = preview(record)
     names = {str(name) for dispute in disputes for name in dispute.path[:1]}
     if offer.needs_value:
         row.disputed = sorted(names if names and isinstance(record, dict) else row.output)
 
 
-def _preview(value: object) -> dict[str, str]:
+def preview(value: object) -> dict[str, str]:
     """Return the fields of a value as shortened text.
 
-    >>> _preview({"total": 12.5, "lines": ["a"]}), _preview("Hello")
+    >>> preview({"total": 12.5, "lines": ["a"]}), preview("Hello")
     ({'total': '12.5', 'lines': 'a'}, {'': 'Hello'})
     """
     plain = value if (named := fields_of(value)) is None else dict(named)

@@ -44,7 +44,7 @@ from agentraft_ray.serve._routes import (
 from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
 
-__all__ = ["batch_router"]
+__all__ = ["batch_router", "private_folder"]
 
 _MAX_POSITION = 10_000_000_000
 _MAX_ROWS = 200  # The maximum number of rows in one page, and in one action request.
@@ -195,11 +195,10 @@ _TABLE_TYPES = {
 }
 
 
-def _private_file(
-    kind: Annotated[Literal["csv", "xlsx"], Query(alias="format")] = "csv",
-) -> Iterator[pathlib.Path]:
+def private_folder() -> Iterator[pathlib.Path]:
+    """Yield a folder that is removed after the response."""
     with TemporaryDirectory(prefix="agentraft-") as folder:
-        yield pathlib.Path(folder, f"table.{kind}")
+        yield pathlib.Path(folder)
 
 
 @batch_router.get(
@@ -214,10 +213,12 @@ async def export_batch(
     _: HeavySlot,
     principal: Reader,
     batch: NamedBatch,
-    path: Annotated[pathlib.Path, Depends(_private_file)],
+    folder: Annotated[pathlib.Path, Depends(private_folder)],
+    kind: Annotated[Literal["csv", "xlsx"], Query(alias="format")] = "csv",
 ) -> FileResponse:
     """Return the table of `agentraft batch export` as a CSV or Excel file."""
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+    path = folder / f"table.{kind}"
     await export_temporary(batch, path)
     return FileResponse(
         path, media_type=_TABLE_TYPES[path.suffix], filename=batch.name + path.suffix
@@ -238,6 +239,9 @@ async def list_batch_rows(
     blocked: Annotated[bool | None, Query(description="Whether an action was blocked.")] = None,
     changed: Annotated[bool | None, Query(description="Whether the input has changed.")] = None,
     stale: Annotated[bool | None, Query(description="Whether the pipeline has changed.")] = None,
+    wrong: Annotated[
+        bool | None, Query(description="Whether the output is known to be wrong.")
+    ] = None,
     sort: Annotated[
         RowSort,
         Query(
@@ -267,6 +271,7 @@ async def list_batch_rows(
         blocked=blocked,
         changed=changed,
         stale=stale,
+        wrong=wrong,
     )
     return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
 

@@ -74,15 +74,19 @@ async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes
     sources = await FormSources.read(logs, run_id)
 
     def build() -> Form:
-        context = [
-            replace(field_of(Draft(value, ())), label=_printable(label))
-            for label, value in sources.context
-            if kind_of(value) != "fixed"
-        ]
         value = field_of(draft, stored) if draft else None
-        return Form(run_id, sources.documents(), tuple(context), value)
+        return Form(run_id, sources.documents(), context_of(sources), value)
 
     return await runtime_threads.run(build)
+
+
+def context_of(sources: FormSources) -> tuple[FormField, ...]:
+    """Return the values that a form shows beside its documents."""
+    return tuple(
+        replace(field_of(Draft(value, ())), label=_printable(label))
+        for label, value in sources.context
+        if kind_of(value) != "fixed"
+    )
 
 
 def field_of(draft: Draft, stored: bytes = b"") -> FormField:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.serve._comparison_routes import comparison_router
 
 with importing_extra("The HTTP server", "serve"):
     from fastapi import FastAPI, Request, Response
@@ -101,6 +102,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         correction_router,
         batch_router,
         audit_router,
+        comparison_router,
         stream_router,
         store_router,
     ):

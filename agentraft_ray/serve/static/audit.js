@@ -2,7 +2,7 @@
 
 import { get, post, session } from "./api.js";
 import { table } from "./boards.js";
-import { h, notice, number, replace } from "./dom.js";
+import { h, loading, notice, number, replace } from "./dom.js";
 import { labelOf, RecordForm } from "./record-form.js";
 import { TAB } from "./review.js";
 
@@ -10,14 +10,19 @@ const MORE_ROWS = 250;
 const MAX_ROWS = 10_000;
 
 export async function auditPage(main, signal, name) {
-  const page = new AuditPage(main, signal, name);
-  document.addEventListener("keydown", (event) => page.press(event), { signal });
-  page.draw(await get(`${page.path}?session=${TAB}`, signal));
+  await new AuditPage(main, signal, name).open();
 }
 
-class AuditPage {
+export class AuditPage {
   constructor(main, signal, name) {
     Object.assign(this, { main, signal, name, path: `/v1/batches/${encodeURIComponent(name)}/audit`, mayLabel: session.may("operate") });
+    this.parent = { href: `#/batch/${encodeURIComponent(name)}`, title: name };
+  }
+
+  async open() {
+    replace(this.main, loading());
+    document.addEventListener("keydown", (event) => this.press(event), { signal: this.signal });
+    this.draw(await get(`${this.path}?session=${TAB}`, this.signal));
   }
 
   press(event) {
@@ -36,7 +41,7 @@ class AuditPage {
     this.isSending = true;
     try {
       const view = await post(`${this.path}${target}${target.includes("?") ? "&" : "?"}session=${TAB}`, body);
-      if (!this.signal.aborted) this.draw(view, body.run_id && this.view.next);
+      if (!this.signal.aborted) this.draw(view, target === "/labels" && this.view.next);
     } catch (error) {
       notice(this.alert, error.message);
     } finally {
@@ -48,7 +53,7 @@ class AuditPage {
   draw(view, previous) {
     Object.assign(this, { view, record: null, alert: h("p", { class: "notice", role: "alert", hidden: true }) });
     const back = previous && this.button("u", "Label the last row again", () => this.draw({ ...view, next: previous }));
-    replace(this.main, h("p", { class: "crumb" }, h("a", { href: `#/batch/${encodeURIComponent(this.name)}` }, `← ${this.name}`)),
+    replace(this.main, h("p", { class: "crumb" }, h("a", { href: this.parent.href }, `← ${this.parent.title}`)),
       view.next && this.itemCard(view.next, back), this.reportCard(view, !view.next && [back, this.alert]));
     this.main.scrollTo(0, 0);
   }

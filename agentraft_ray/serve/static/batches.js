@@ -12,7 +12,8 @@ const MAX_SELECTED = 200; // the server's limit for one request
 const MAX_COLUMNS = 21; // as many as the server sends for one row
 const POLL_MS = 2000;
 const IDLE_FACTOR = 10; // Reload after ten times the duration of the last read.
-const NO_FILTER = { status: null, cause: null, outcome: null, blocked: null };
+const EXPERIMENT = /--exp-[0-9a-f]{12}$/; // An experiment has no inbox and no audit.
+const NO_FILTER = { status: null, cause: null, outcome: null, blocked: null, wrong: null };
 // The status whose color each outcome has, and its meaning.
 const OUTCOMES = {
   passed_at_once: ["succeeded", "The first attempt of every step passed."],
@@ -171,8 +172,8 @@ class BatchPage {
 
   // The number of rows that match the filter, or null if it is unknown.
   get matching() {
-    const { status, cause, outcome, blocked, id } = this.filter;
-    if (id) return null;
+    const { status, cause, outcome, blocked, wrong, id } = this.filter;
+    if (id || wrong) return null;
     if (outcome) return this.batch.outcomes[outcome];
     if (blocked) return this.batch.blocked_rows;
     if (cause !== null) return this.groups.causes.find((one) => one.status === status && one.cause === cause)?.rows ?? null;
@@ -189,8 +190,11 @@ class BatchPage {
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
-      batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
-      batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
+      !EXPERIMENT.test(batch.name) && [
+        batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
+        batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
+        batch.done + batch.waiting > 0 && h("a", { href: `#/compare/${batch.name}`, id: "compare" }, "Compare versions"),
+      ],
       h("span", { class: "grow" }),
       session.may("operate") && batch.state === "running" && h("button", { type: "button", id: "pause", class: "main", onclick: () => this.changePause("pause") }, "Pause"),
       session.may("operate") && batch.pause_kind === "manual" && h("button", { type: "button", id: "unpause", onclick: () => this.changePause("unpause") }, "End the pause"),
@@ -206,7 +210,10 @@ class BatchPage {
     keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {
       type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
       onclick: () => this.show({ status: status === this.filter.status && this.filter.cause === null ? null : status, cause: null }),
-    }, `${number(batch[status])} ${status}`))));
+    }, `${number(batch[status])} ${status}`)), batch.succeeded > 0 && h("button", {
+      type: "button", class: "chip is-failed", "data-key": "wrong", title: "The rows whose output differs from their right answer, or was labelled as wrong", "aria-pressed": String(Boolean(this.filter.wrong)),
+      onclick: () => this.show({ ...NO_FILTER, wrong: this.filter.wrong ? null : true }),
+    }, "known to be wrong")));
     this.drawChart();
   }
 
@@ -253,13 +260,13 @@ class BatchPage {
     all.checked = rows.every((row) => this.isSelected(row));
     const names = (part) => [...new Set(rows.flatMap((row) => Object.keys(row[part] ?? {})))].slice(0, MAX_COLUMNS);
     const repeatsId = (name) => rows.every((row) => !row.inputs || row.inputs[name] === row.id || !row.inputs[name]);
-    this.columns = { inputs: names("inputs").filter((name) => !repeatsId(name)), output: names("output"), hasNotes: rows.some((row) => notesOf(row).length) };
-    const titles = [...this.columns.inputs, ...this.columns.output.map((name) => name || "output"), ...(this.columns.hasNotes ? ["notes"] : [])];
+    this.columns = { inputs: names("inputs").filter((name) => !repeatsId(name)), output: names("output"), hasAnswers: rows.some((row) => row.answer), hasNotes: rows.some((row) => notesOf(row).length) };
+    const titles = [...this.columns.inputs, ...this.columns.output.map((name) => name || "output"), ...(this.columns.hasAnswers ? ["right answer"] : []), ...(this.columns.hasNotes ? ["notes"] : [])];
     const header = h("tr", {}, session.may("operate") && h("th", { class: "pick" }, h("label", {}, all, h("span", {}, " Select this page"))), ["position", "id", "status"].map((sort) => this.sortHeader(sort)),
       titles.map((name) => h("th", { scope: "col" }, labelOf(name))), ["attempts", "cost", "seconds"].map((sort) => this.sortHeader(sort)));
     keepingFocus(this.rows, () => replace(this.rows, rows.length
       ? h("table", { class: "rows" }, h("thead", {}, header), h("tbody", {}, rows.map((row) => this.row(row))))
-      : h("p", { class: "empty" }, this.filter.status === "pending" ? "The pending rows have not been read from the input yet." : "No rows match.")));
+      : h("p", { class: "empty" }, this.filter.status === "pending" ? "The pending rows have not been read from the input yet." : this.filter.wrong ? "No output is known to be wrong. Right answers come from an answer column, an audit or a review." : "No rows match.")));
     const first = this.cursors.length * PAGE_ROWS;
     const turn = (change) => async () => { if (!this.reading) { change(); await this.readRows(); this.tools.parentElement.scrollIntoView(); } };
     keepingFocus(this.pager, () => replace(this.pager,
@@ -295,6 +302,7 @@ class BatchPage {
         row.blocked_actions > 0 && h("span", { class: "dim" }, ` ${number(row.blocked_actions)} blocked`), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "exports an outdated result")),
       this.columns.inputs.map((name) => valueCell("given", name, row.inputs?.[name])),
       this.columns.output.map((name) => valueCell("result", name, row.disputed.includes(name) ? h("span", { class: "badge is-waiting" }, "disputed") : row.output?.[name])),
+      this.columns.hasAnswers && valueCell("result answer", "right answer", answerOf(row)),
       this.columns.hasNotes && valueCell("result dim", "", notesOf(row).join("\n")),
       cell("attempts", number(row.attempts)), cell("cost", money(row.cost), isOpen && h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
       cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));
@@ -396,6 +404,11 @@ function withoutEarlierOutput(row) {
   if (!row.earlier_step) return row;
   const fields = Object.entries(row.output).map(([name, text]) => [name, row.disputed.includes(name) ? "disputed" : text].filter(Boolean).join(": "));
   return { ...row, output: null, disputed: [], preview: `${row.earlier_step} › ${fields.join(", ")}` };
+}
+
+function answerOf({ answer }) {
+  const fields = Object.entries(answer ?? {});
+  return fields.map(([name, text]) => (fields.length > 1 ? `${name}: ${text}` : text)).join("\n");
 }
 
 function notesOf(row) {

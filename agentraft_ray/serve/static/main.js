@@ -5,6 +5,8 @@ import { findToken, get, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, revealBreakers } from "./boards.js";
+import { comparisonPage, versionsPage } from "./comparison.js";
+import { labelsPage } from "./comparison-labels.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 import { keepBadgeCurrent, REVIEW_KEYS, reviewPage } from "./review.js";
@@ -23,7 +25,7 @@ async function show() {
   const [route, query] = location.hash.split("?");
   const [, page = "", id = "", step = "", attempt] = route.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
-    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches", result: "batches" }[page] ?? page);
+    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches", compare: "batches", label: "batches", result: "batches" }[page] ?? page);
     anchor.hidden &&= !isHere;
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
@@ -36,6 +38,9 @@ async function show() {
     else if (page === "batches") await batchesPage(main, signal);
     else if (page === "batch") await batchPage(main, signal, decodeURIComponent(id));
     else if (page === "audit") await auditPage(main, signal, decodeURIComponent(id));
+    else if (page === "compare" && !step) await versionsPage(main, signal, decodeURIComponent(id));
+    else if (page === "compare") await comparisonPage(main, signal, decodeURIComponent(id), decodeURIComponent(step));
+    else if (page === "label") await labelsPage(main, signal, decodeURIComponent(id), decodeURIComponent(step));
     else if (page === "breakers") await breakersPage(main, signal);
     else if (page === "review") await reviewPage(main, signal, Object.fromEntries(new URLSearchParams(query)));
     else await runsPage(main, signal);

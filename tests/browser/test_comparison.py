@@ -1,0 +1,76 @@
+"""Browser tests for the comparison of two versions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+pytest.importorskip("selenium")
+
+from tests.browser.conftest import Page, Threaded
+from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
+
+pytestmark = pytest.mark.slow
+NEXT_ROW = """const row = document.querySelector('[data-row]')?.dataset.row;
+return row !== arguments[0] && row"""
+TEXTS_OF = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
+
+
+def press(page: Page, key: str) -> None:
+    page.driver.switch_to.active_element.send_keys(key)
+
+
+def test_twenty_labels_by_keyboard_find_the_better_version(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = serve(drives=False)
+    name = threaded.run(run_versions(threaded.server.services.client))
+    page.emulate(dark=False, width=1280, height=860)
+    page.driver.get(threaded.server.address.link)
+    page.click("a[data-key=june]")
+    page.click("#compare")
+    page.wait_for_text(name)
+    page.screenshot("experiments")
+    page.click(f"a[data-key='{name}']")
+    page.wait_for_text("28 of 60 rows differ")
+    assert page.js(TEXTS_OF, "#verdict") == ["Undecided"]
+    page.click("#draw")
+    page.js("document.querySelector('dialog input').value = 20")
+    page.screenshot("comparison-draw")
+    page.click("dialog button[type=submit]")
+
+    # A mistake can be taken back.
+    first = page.until(NEXT_ROW, "")
+    page.screenshot("comparison-label")
+    press(page, "4")
+    page.until(NEXT_ROW, first)
+    press(page, "u")
+    page.until("return document.querySelector('[data-row]').dataset.row === arguments[0]", first)
+
+    labelled = [""]
+    for _ in range(20):
+        row = page.until(NEXT_ROW, labelled[-1])
+        labelled.append(row)
+        assert name not in page.js("return document.querySelector('main').innerText")
+        press(page, str(page.js(TEXTS_OF, ".choice .leaf").index(right_intent(int(row))) + 1))
+    page.wait_for_text("All drawn rows have a label")
+    press(page, "v")
+
+    page.wait_for_text("The new version is better")
+    page.wait_for_text("20 labels of random rows that differ")
+    repaired = {row for row in labelled[1:] if int(row) in REPAIRED}
+    assert len(repaired) >= 20 - len(BROKEN)
+    page.screenshot("comparison")
+    page.click(".chip[data-key=repaired]")
+    page.wait_for_text(f"1 to {len(repaired)} of {len(repaired)}")
+    assert {*page.js(TEXTS_OF, "#differences tbody th")} == repaired
+
+    page.js("location.hash = '#/batch/june'")
+    page.click(".chip[data-key=wrong]")
+    page.until(
+        "return document.querySelector('#range')?.innerText === arguments[0]",
+        f"1 to {len(repaired)}",
+    )
+    assert {*page.js(TEXTS_OF, ".rows tbody .id")} == repaired
+    page.screenshot("wrong-rows")

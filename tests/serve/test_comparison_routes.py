@@ -1,0 +1,78 @@
+"""Tests for the routes that compare two batches."""
+
+from __future__ import annotations
+
+import csv
+import io
+
+import pytest
+
+from agentraft_ray.serve._auth import new_token
+from tests.serve.batches import plain, run_orders
+from tests.serve.served import BOSS, READER, TOKENS, served
+from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
+
+pytestmark = pytest.mark.slow
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def test_comparison_has_a_verdict_and_pages_of_the_rows_that_differ() -> None:
+    async with served(drives=False) as server:
+        get = server.client.get
+        name = await run_versions(server.services.client, has_answers=True)
+        assert [it["name"] for it in (await get("/v1/batches/june/experiments")).json()] == [name]
+        path = f"/v1/batches/june/comparisons/{name}"
+        view = (await get(path, params={"change": "broken"})).json()
+        assert (view["verdict"], view["changes"]) == ("better", {"repaired": 26, "broken": 2})
+        assert {int(row["id"]) for row in view["differences"]} == {*BROKEN}
+        assert {(row["old_grade"], row["new_grade"]) for row in view["differences"]} == {
+            ("right", "wrong")
+        }
+
+        pages = [(await get(path, params={"start": at, "limit": 20})).json() for at in (0, 20)]
+        listed = [row["id"] for page in pages for row in page["differences"]]
+        exported = csv.DictReader(io.StringIO((await get(f"{path}/export")).text))
+        assert listed == [row["id"] for row in exported]
+        assert len(listed) == 28
+
+        wrong = (await get("/v1/batches/june/rows?wrong=true")).json()["rows"]
+        assert [row["position"] for row in wrong] == [*REPAIRED]
+
+        await run_orders(server.services.client, plain, 3)
+        assert (await get("/v1/batches/june/comparisons/orders")).status_code == 422
+        assert (await get("/v1/batches/june/comparisons/july")).status_code == 404
+
+
+async def test_labels_hide_the_origin_and_need_the_right_to_correct() -> None:
+    operator, operator_line = new_token("olga", ["read", "operate"])
+    outsider, outsider_line = new_token("otto", ["read", "operate", "overrule"])
+    tokens = ";".join([TOKENS, operator_line, f"{outsider_line} orders"])
+    async with served(drives=False, tokens=tokens, token=BOSS) as server:
+        client = server.client
+        name = await run_versions(server.services.client)
+        path = f"/v1/batches/june/comparisons/{name}"
+        assert (await client.get(f"{path}/draw")).json()["size"] == 0
+        assert (await client.post(f"{path}/draw?size=5")).status_code == 200
+        assert (await client.post(f"{path}/draw?size=6")).status_code == 422
+
+        response = await client.get(f"{path}/draw")
+        assert name not in response.text
+        item = response.json()["next"]
+        other = (await client.get(f"{path}/draw?session=2")).json()["next"]
+        assert other["row_id"] != item["row_id"]
+
+        shown = [output["value"]["parts"][0]["text"] for output in item["outputs"]]
+        choice = ["first", "second"][shown.index(right_intent(int(item["row_id"])))]
+        label = {"row_id": item["row_id"], "choice": choice}
+        for token in (READER, operator, outsider):
+            for target in ("draw?again=true", "draw/labels"):
+                refused = await client.post(f"{path}/{target}", json=label, headers=bearer(token))
+                assert refused.status_code == 403
+        assert (await client.get(path, headers=bearer(outsider))).status_code == 403
+
+        assert (await client.post(f"{path}/draw/labels", json=label)).json()["next"]
+        view = (await client.get(path, headers=bearer(READER))).json()
+        assert (view["labels"], view["unlabelled"], view["draw_size"]) == (1, 4, 5)
