@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pathlib
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
@@ -264,10 +264,15 @@ async def _item_view(pair: _Pair, item: ComparisonItem | None) -> ComparisonItem
 
 async def _inputs_form(batch: BatchPages, item: ComparisonItem) -> Form:
     """Return a form without the outputs of earlier steps, which would reveal the old side."""
-    sources = FormSources(list(item.inputs.items()), [])
+    inputs = [(name, it) for name, it in item.inputs.items() if not _is_id(it, item.row_id)]
+    sources = FormSources(inputs, [])
     [(_, run_id)] = await batch.selection(RowFilter(ids=[item.row_id]), ROW_STATUSES, 0, 1)
     documents = await runtime_threads.run(sources.documents)
     return Form(run_id or "", documents, await runtime_threads.run(context_of, sources), None)
+
+
+def _is_id(value: object, row_id: str) -> bool:
+    return isinstance(value, int) and str(value) == row_id
 
 
 def _shown_outputs(item: ComparisonItem) -> list[ShownOutput]:
@@ -276,8 +281,16 @@ def _shown_outputs(item: ComparisonItem) -> list[ShownOutput]:
         None if encoded is None else field_of(Draft(output, (), shape), encoded)
         for output, encoded in zip(item.outputs, item.encoded, strict=True)
     ]
+    if (
+        len({field and field.parts for field in fields}) > 1
+    ):  # A version may have renamed its class.
+        fields = [field and _without_class(field) for field in fields]
     versions = [field for field in fields if field is not None]
     return [
         ShownOutput(field and with_differences(field, versions), tuple(map(truncated, effects)))
         for field, effects in zip(fields, item.effects, strict=True)
     ]
+
+
+def _without_class(field: FormField) -> FormField:
+    return replace(field, text="") if field.kind == "record" else field

@@ -62,7 +62,7 @@ class Page:
 
     def wait_for_text(self, text: str) -> None:
         """Wait until the page contains a text."""
-        self.until("return document.body.innerText.includes(arguments[0])", text)
+        self.until("return document.body?.innerText.includes(arguments[0])", text)
 
     def emulate(self, *, dark: bool, width: int, height: int) -> None:
         """Emulate a screen size and a light or dark colour scheme."""

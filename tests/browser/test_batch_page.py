@@ -170,3 +170,25 @@ def test_open_job_is_named(store: str, page: Page, serve: Callable[..., Threaded
     page.click("nav a[data-page=batches]")
     page.click("a[data-key=june]")
     page.wait_for_text(f"Job {job_id} of openai:scripted is running: 3 rows, submitted")
+
+
+def test_output_of_an_earlier_step_adds_no_column(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = serve(drives=False)
+
+    def sort(ctx: StepContext) -> dict[str, str]:
+        return {"intent": "cash" if ctx.task.inputs["id"] else "card"}
+
+    async def run() -> None:
+        steps = (
+            Step("sort", sort, needs_approval=lambda output: output["intent"] == "cash"),
+            Step("reply", lambda ctx: {"reply": "Hello"}),
+        )
+        async with coordinator_of(*steps, store=threaded.server.services.client.store) as shop:
+            await batch_of(shop, [{"id": 0}, {"id": 1}]).run()
+
+    threaded.run(run())
+    page.driver.get(f"{threaded.server.address.link}#/batch/tickets")
+    page.wait_for_text("sort \u203a intent: cash")
+    assert "Intent" not in page.js("return document.querySelector('.rows thead').innerText")

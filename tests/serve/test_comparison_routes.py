@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import csv
 import io
+from pathlib import Path
 
 import pytest
 
+from agentraft_ray import File, NonRetryableError, Step, StepContext, wrap
 from agentraft_ray.serve._auth import new_token
 from tests.serve.batches import plain, run_orders
 from tests.serve.served import BOSS, READER, TOKENS, served
@@ -60,6 +62,7 @@ async def test_labels_hide_the_origin_and_need_the_right_to_correct() -> None:
 
         response = await client.get(f"{path}/draw")
         assert name not in response.text
+        assert "Sorted" not in response.text
         item = response.json()["next"]
         other = (await client.get(f"{path}/draw?session=2")).json()["next"]
         assert other["row_id"] != item["row_id"]
@@ -76,3 +79,31 @@ async def test_labels_hide_the_origin_and_need_the_right_to_correct() -> None:
         assert (await client.post(f"{path}/draw/labels", json=label)).json()["next"]
         view = (await client.get(path, headers=bearer(READER))).json()
         assert (view["labels"], view["unlabelled"], view["draw_size"]) == (1, 4, 5)
+
+
+async def test_row_with_a_document_is_labelled_although_one_side_has_failed(tmp_path: Path) -> None:
+    (receipt := tmp_path / "receipt.txt").write_text("Total: 12 EUR")
+
+    def read(ctx: StepContext) -> int:
+        return 12
+
+    def fail(ctx: StepContext) -> int:
+        raise NonRetryableError("The total is unreadable")
+
+    async with served(drives=False) as server:
+        rows = [{"id": "a", "receipt": File(receipt)}]
+        for name, function in {"june": fail, "july": read}.items():
+            async with wrap(Step("read", function), store=server.services.client.store) as shop:
+                await shop.batch(rows, name=name, id_column="id", goal="Read").aio.run()
+        path = "/v1/batches/june/comparisons/july"
+        await server.client.post(f"{path}/draw?size=1")
+        item = (await server.client.get(f"{path}/draw")).json()["next"]
+        assert [it["name"] for it in item["form"]["documents"]] == ["receipt.txt"]
+        shown = [output["value"] and output["value"]["text"] for output in item["outputs"]]
+        assert {*shown} == {None, "12"}
+
+        label = {"row_id": "a", "choice": ["first", "second"][shown.index("12")]}
+        assert (await server.client.post(f"{path}/draw/labels", json=label)).json()["next"] is None
+        [row] = (await server.client.get(path)).json()["differences"]
+        assert (row["change"], row["old_grade"]) == ("repaired", "not shipped")
+        assert row["inputs"]["receipt"] == "receipt.txt"

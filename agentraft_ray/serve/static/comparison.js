@@ -89,7 +89,7 @@ class ComparisonPage {
     replace(this.head,
       h("div", { class: "row" }, h("h1", { class: `verdict is-${color}`, id: "verdict" }, title), isOptimistic && h("span", { class: "badge is-waiting" }, "optimistic"), h("span", { class: "grow" }),
         mayLabel() && isOpen && h("button", { type: "button", id: "label", class: "main", onclick: () => this.label() }, `Label ${count(unlabelled, "more row")}`),
-        mayLabel() && !isOpen && this.view.changes.unlabelled > 0 && h("button", { type: "button", id: "draw", class: verdict === "undecided" ? "main" : null, onclick: () => this.draw() }, drawn ? "Draw again…" : "Label rows that differ…"),
+        mayLabel() && !isOpen && (!drawn || verdict === "undecided") && this.view.changes.unlabelled > 0 && h("button", { type: "button", id: "draw", class: verdict === "undecided" ? "main" : null, onclick: () => this.draw() }, drawn ? "Draw again…" : "Label rows that differ…"),
         this.differing > 0 && h("button", { type: "button", id: "download", onclick: () => download(`${this.path}/export`, "differences.csv").catch((error) => toast(error.message, "bad")) }, "Download CSV")),
       h("div", { class: "columns evidence" }, h("div", { role: "status" }, summary.slice(1).map((line) => h("p", {}, line))),
         h("div", {}, labels > 0 && interval(change, color), table(["", "batch", "shipped", "in review", "failed", "cost per row"], [side("Old", old), side("New", next)]))));
