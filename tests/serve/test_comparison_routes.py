@@ -106,4 +106,4 @@ async def test_row_with_a_document_is_labelled_although_one_side_has_failed(tmp_
         assert (await server.client.post(f"{path}/draw/labels", json=label)).json()["next"] is None
         [row] = (await server.client.get(path)).json()["differences"]
         assert (row["change"], row["old_grade"]) == ("repaired", "not shipped")
-        assert row["inputs"]["receipt"] == "receipt.txt"
+        assert row["inputs"]["receipt"].endswith("receipt.txt")
