@@ -36,7 +36,7 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import CostView
 
 __all__ = [
-    "Draw",
+    "DifferenceDraw",
     "audit_ranks",
     "check_shapes",
     "compare_batches",
@@ -49,7 +49,7 @@ __all__ = [
 _GRADED = ("right", "wrong", "no_result")
 
 
-class Draw(msgspec.Struct):
+class DifferenceDraw(msgspec.Struct):
     """A random order of the rows on which two versions differ, of which `size` are to be labelled.
 
     Attributes:
@@ -79,11 +79,11 @@ def draw_field(reader: PairReader) -> str:
     return f"draw.{digest_of_parts(*map(str.encode, parts)).hex()[:16]}"
 
 
-async def read_draw(reader: PairReader) -> Draw | None:
+async def read_draw(reader: PairReader) -> DifferenceDraw | None:
     """Return the draw for the present pair of versions, or None."""
     name = draw_field(reader)
     data = (await reader.new.read([name]))[1].get(name)
-    return msgpack.decode(data, type=Draw) if data else None
+    return msgpack.decode(data, type=DifferenceDraw) if data else None
 
 
 async def audit_ranks(table: BatchTable) -> dict[int, int]:
@@ -283,7 +283,7 @@ class _Tally:
         fields = differing_fields(old, new, None, Task(""))
         return [*fields, "(effects)"] if pair.has_other_effects else fields
 
-    def _evidence(self, draw: Draw | None) -> _Evidence:
+    def _evidence(self, draw: DifferenceDraw | None) -> _Evidence:
         """Return the best random draw. Rows that merely have an answer are not one."""
         rows = self._differing
         if all(row.is_from_table and row.is_graded for row in rows):

@@ -47,7 +47,7 @@ from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunNotFound, StoreError
 from agentraft_ray.limits import Budget
 
-__all__ = ["Confirm", "Experiment", "delete_experiments", "tool_names"]
+__all__ = ["BatchExperiment", "Confirm", "delete_experiments", "tool_names"]
 
 Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
@@ -72,7 +72,7 @@ def tool_names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozen
 
 
 @dataclass
-class Experiment:
+class BatchExperiment:
     """One call of `Batch.experiment`, which describes the attributes.
 
     Attributes:

@@ -23,7 +23,7 @@ from agentraft_ray.batch._own_outputs import is_untouched, own_output
 from agentraft_ray.batch._right_answers import effects_of, mark_of
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.right_answers import OwnOutput, RightAnswer
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, Grades, Head
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, Head, RowGrades
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.checkpoint._log.run_log import payloads_of
 from agentraft_ray.client import Client
@@ -140,7 +140,7 @@ class Grader:
                 first_grade = await self.grade(first, effects, answer, task)
         return replace(
             entry,
-            grades=Grades(first_grade, result, own_grade),
+            grades=RowGrades(first_grade, result, own_grade),
             first_output=first if _is_small(first) else None,
             own=_kept(entry, own),
         )

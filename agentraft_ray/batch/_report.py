@@ -12,7 +12,7 @@ from agentraft_ray._protocol.records import Answers, StageUse
 from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.checkpoint._batches.counters import NOTHING
-from agentraft_ray.checkpoint._batches.table import Entry, Grades
+from agentraft_ray.checkpoint._batches.table import Entry, RowGrades
 from agentraft_ray.taxonomy import CostView
 
 __all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "report_of"]
@@ -250,7 +250,7 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         for name, use in (entry.answers or Answers()).stages.items():
             stages[name] += use
         if entry.has_ended and (answer := entry.right_answer()) is not None:
-            grades = entry.grades or Grades()
+            grades = entry.grades or RowGrades()
             before[grades.first] += 1
             after[grades.result] += 1
             own[grades.own] += 1

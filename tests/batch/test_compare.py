@@ -82,6 +82,7 @@ async def test_only_the_labelled_prefix_of_a_draw_counts_and_is_scaled() -> None
     assert (await audit.comparison()).differing == 40
 
 
+@pytest.mark.slow
 async def test_labels_of_a_draw_estimate_no_error_rate_and_certify_no_later_version() -> None:
     desk, _, audit = await two_batches(6, range(6), ())
     await audit.draw(3)

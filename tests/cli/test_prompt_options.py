@@ -233,19 +233,19 @@ def test_experiment_tries_an_edited_prompt(
     (project / "in.csv").write_text("".join(["right,net,gross\n", *lines]))
     (project / "prompt.txt").write_text("Repeat {gross}")
     agentraft("batch", "run", *PROMPT, "in.csv", "--name", "june", "--answer-column", "right")
-    assert "no experiment" in agentraft("batch", "compare", "june", code=2).stderr
-    assert "already have this" in agentraft("batch", "experiment", "june", code=2).stderr
-    wrong = agentraft("batch", "rows", "june", "--wrong").stdout
-    assert (wrong.count("june."), "gross: 10" in wrong, "right answer" in wrong) == (8, True, True)
+    assert "no experiment" in agentraft("batch", "compare", "june", code=2).err
+    assert "already have this" in agentraft("batch", "experiment", "june", code=2).err
+    wrong = agentraft("batch", "rows", "june", "--wrong").out
+    assert (wrong.count("june."), "gross: 10" in wrong, "RIGHT ANSWER" in wrong) == (8, True, True)
 
     (project / "prompt.txt").write_text("Repeat {net}")
     tried = agentraft("batch", "experiment", "june", *PROMPT, "--max-loss", "1", "-o", "diff.csv")
-    assert tried.stdout.startswith("Verdict: better.\n8 of 10 rows differ (total: 8).")
+    assert tried.out.startswith("Verdict: better.\n8 of 10 rows differ (total: 8).")
     assert len((project / "diff.csv").read_text().splitlines()) == 9
     found = agentraft("batch", "compare", "june", "--draw", "5", "--json").document
     assert (found["verdict"], len(model.requests)) == ("better", 20)
     back = agentraft("batch", "compare", found["new"]["name"], "june", "--max-loss", "5", code=1)
-    assert "not excluded" in back.stderr
+    assert "not excluded" in back.err
     agentraft("batch", "retry", "june", "--stale")  # The batch has kept its own prompt.
     assert len(model.requests) == 20
     agentraft("batch", "retry", "june", "--stale", *PROMPT)

@@ -15,7 +15,7 @@ from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._comparing import (
-    Draw,
+    DifferenceDraw,
     check_shapes,
     compare_batches,
     draw_field,
@@ -122,7 +122,7 @@ class ComparisonAudit:
         check_shapes(await last_shape(reader.old), await last_shape(reader.new))
         known = await read_draw(reader)
         if known is None or again:
-            draw = Draw(secrets.token_hex(8), size, known.number + 1 if known else 1)
+            draw = DifferenceDraw(secrets.token_hex(8), size, known.number + 1 if known else 1)
         elif known.size == size:
             draw = known
         else:
@@ -132,7 +132,9 @@ class ComparisonAudit:
             )
         await self._list(reader, draw, known)
 
-    async def _list(self, reader: PairReader, draw: Draw, known: Draw | None) -> Draw:
+    async def _list(
+        self, reader: PairReader, draw: DifferenceDraw, known: DifferenceDraw | None
+    ) -> DifferenceDraw:
         """Store the rows that a draw has among the present rows."""
         ranked = list[tuple[bytes, int, int]]()
         async for pairs in reader.chunks():
@@ -148,7 +150,7 @@ class ComparisonAudit:
                 f"A draw needs rows that differ, but {self._old!r} and {self._new!r} have none."
             )
         rows = [(old, new) for _, old, new in heapq.nsmallest(draw.size, ranked)]
-        listed = Draw(draw.seed, draw.size, draw.number, rows)
+        listed = DifferenceDraw(draw.seed, draw.size, draw.number, rows)
 
         async def write(transaction: Transaction) -> None:
             now = await read_draw(reader)
@@ -258,7 +260,7 @@ class ComparisonAudit:
     async def _reader(self) -> PairReader:
         return await PairReader.open(self._client, self._old, self._new, self._compiled)
 
-    async def _read(self) -> tuple[PairReader, Draw]:
+    async def _read(self) -> tuple[PairReader, DifferenceDraw]:
         reader = await self._reader()
         if (draw := await read_draw(reader)) is None:
             raise InvalidConfig(
@@ -267,7 +269,7 @@ class ComparisonAudit:
             )
         return reader, draw
 
-    async def _pending(self, reader: PairReader, draw: Draw) -> AsyncIterator[Pair]:
+    async def _pending(self, reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
         """Yield the drawn rows that need a label. If none does, look for rows that have changed."""
         is_complete = True
         async for pair in _unlabelled(reader, draw):
@@ -277,13 +279,13 @@ class ComparisonAudit:
             async for pair in _unlabelled(reader, await self._list(reader, draw, draw)):
                 yield pair
 
-    async def _drawn_pair(self, reader: PairReader, draw: Draw, row_id: str) -> Pair:
+    async def _drawn_pair(self, reader: PairReader, draw: DifferenceDraw, row_id: str) -> Pair:
         position = await reader.position_of(row_id)
         async for pair in _pairs(reader, [it for it in draw.rows if it[0] == position]):
             return pair
         raise InvalidConfig(f"row_id must be a drawn row that differs, got {row_id!r:.150}.")
 
-    async def _item(self, reader: PairReader, draw: Draw, pair: Pair) -> ComparisonItem:
+    async def _item(self, reader: PairReader, draw: DifferenceDraw, pair: Pair) -> ComparisonItem:
         first, second = _shuffled(draw, pair)
         inputs, given = await AuditReader(self._client, reader.old).task_of(pair.old.entry)
         return ComparisonItem(
@@ -308,13 +310,13 @@ async def _pairs(reader: PairReader, rows: list[tuple[int, int]]) -> AsyncIterat
                 yield pair
 
 
-async def _unlabelled(reader: PairReader, draw: Draw) -> AsyncIterator[Pair]:
+async def _unlabelled(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
     async for pair in _pairs(reader, draw.rows):
         if not is_graded(await reader.grades(pair)):
             yield pair
 
 
-def _shuffled(draw: Draw, pair: Pair) -> tuple[Side, Side]:
+def _shuffled(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:
     """Return the sides in their shown order. The end of the rank is independent of its start."""
     return (pair.new, pair.old) if draw.rank(pair.new.entry.key)[-1] % 2 else (pair.old, pair.new)
 
