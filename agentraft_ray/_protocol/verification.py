@@ -944,7 +944,7 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
         summary = verifier
         remarks_text = finding
     elif certificate.is_blame:
-        summary = f"blamed by {verifier.removeprefix(BLAME)}"
+        summary = f"blamed by {verifier}"
         remarks_text = finding
     elif certificate.kind == "reject" and run.state.of(certificate.step).original:
         summary = f"{verifier} rejected the edit"

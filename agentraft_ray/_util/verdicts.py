@@ -34,8 +34,8 @@ COULD_NOT_RUN = "could not run"
 DOUBT = "doubt"
 """The kind of finding of a rejection or abstention that is not retryable."""
 _PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
-# The prefixes of a step's own verifier and of panels with default names.
-_COMPOSITION = re.compile(r"(?<![^+:(])(?:(?:step|all-of|quorum):)+")
+# The prefixes of a step's own verifier, of a later step, and of panels with default names.
+_COMPOSITION = re.compile(r"(?<![^+:(])(?:(?:step|blame|all-of|quorum):)+")
 _UNNAMED_PANEL = re.compile(r"(?<![^+:(])all-of(?![^+)])")
 _COUNT = re.compile(r"(?<![^+:(])\d+ of \d+(?![^+)])")
 
