@@ -44,7 +44,7 @@ class BatchRow:
             key, or another `Batch.run`.
         cause: A short key by which to group rows that did not succeed, or "". It has the kind, the
             step, and in brackets the check or other culprit, as in "rejected:reply (is_polite)" or
-            "disagreement:sort (no vote from openai:gpt-6-luna)".
+            "disagreement:sort (no vote from small)".
         reason: Why the row failed or waits, or "".
         attempts: The number of attempts at all steps, including retries of the row.
         cost: The cost of the row, including its retries.
