@@ -52,7 +52,7 @@ async def send_label(
     label: HumanDecision,
     value: bytes | None,
     compiled: CompiledPipeline | None,
-) -> bool:
+) -> None:
     """Record an auditor's label in the current run of a row, and update the row.
 
     Args:
@@ -63,9 +63,6 @@ async def send_label(
             the withdrawal of a label.
         value: The encoded correct output of the last step, if the auditor has entered one.
         compiled: The pipeline. Without it, a value replaces the result in `apply_unchecked`.
-
-    Returns:
-        Whether the value replaces the row's current result.
 
     Raises:
         InvalidConfig: The value does not fit the step's type.
@@ -80,12 +77,21 @@ async def send_label(
             run = await RunDecisions.read(client.logs, table.run_id(entry))
         except (RunExpired, RunNotFound):
             await table.update(entry.position, partial(_labelled_without_log, label))
-            return False
+            return
         made = await _decisions_of_label(client, run.state, label, value, compiled)
+        if _changes_nothing(run, made):
+            return
         await _amend(client, run, made)
     if is_unchecked_correction(made[-1]):
         await table.transact(list_row)
-    return made[-1].edited_by is not None and not made[-1].needs_approval
+
+
+def _changes_nothing(run: RunDecisions, made: list[HumanDecision]) -> bool:
+    """Return True for a first label that protects nothing, or only until a reviewer's decision."""
+    label = made[-1]
+    if any(known.id == label.id for known in run.state.decisions.all()):
+        return False
+    return label.kind == "discarded" or (label.confirms(label.output.digest) and run.is_reviewed)
 
 
 async def _decisions_of_label(

@@ -81,7 +81,14 @@ def labelled(
         known.marks.pop(mark_of(value, effects), None)
     elif known.value is not None and marks.get(mark_of(known.value, effects)) is False:
         known = known.with_value(None)
-    known = replace(known, marks={**known.marks, **marks}, source=source, at=at, draw=draw)
+    known = replace(
+        known,
+        marks={**known.marks, **marks},
+        source=source,
+        at=at,
+        draw=draw,
+        version=entry.version,
+    )
     return _with_supplied(entry, step, replace(supplied, human=known))
 
 

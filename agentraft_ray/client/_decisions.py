@@ -204,6 +204,11 @@ class RunDecisions:
         """True if the run is waiting and has no pending commands except labels."""
         return self.state.parked is not None and all(isinstance(it, Amend) for it in self._pending)
 
+    @property
+    def is_reviewed(self) -> bool:
+        """True if the run has yet to apply a reviewer's decision."""
+        return self._is_pending(ReviewCommand)
+
     def _is_pending(self, kind: type[BaseCommand]) -> bool:
         return any(
             isinstance(item, kind) and item.id not in self.state.commands for item in self._pending

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Pipeline, Step, StepContext, Task, Vote, wrap
+from agentraft_ray import Budget, Pipeline, Step, StepContext, Task, VerificationResult, Vote, wrap
 from agentraft_ray.batch import AsyncBatch, list_batches
 from agentraft_ray.batch._trained_rows import add_rows, content_keys
 from agentraft_ray.checkpoint._holds import _sweep_experiment, sweep
@@ -20,6 +20,7 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.coordinator._notify.snapshot import take_snapshot
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.evaluation import Audit, ComparisonAudit
+from agentraft_ray.guard import Guard
 from agentraft_ray.testing.model_server import ModelServer
 from tests.batch.versions import Desk, choose_teams, enter_teams, team
 from tests.checkpoint.servers import binaries, running
@@ -143,6 +144,33 @@ async def test_tools_need_a_confirmation_also_in_a_child_that_is_new() -> None:
     batch = shop.batch(shop.version("c", tool=True))
     await batch.experiment(confirm=lambda tools: not asked.append(tools))
     assert (asked, shop.lookups) == ([["look_up"]], 6)
+
+
+@pytest.mark.slow
+async def test_guards_check_effects_and_only_approvals_are_answered() -> None:
+    desk = Desk(3)
+    await desk.run(wrap(Step("refund", lambda _: "Done."), store=desk.store))
+    bank = []
+    guard = Guard()
+
+    @guard.effect
+    async def pay(number: int) -> None:
+        bank.append(number)
+
+    @guard.rule(pay)
+    def is_allowed(number: int) -> VerificationResult | bool:
+        return VerificationResult.abstain("Ask a human.") if number == 0 else False
+
+    async def refund(ctx: StepContext) -> str:
+        if (number := ctx.task.inputs["id"]) == 2:
+            return await ctx.ask("Which account?")
+        await pay(number)
+        return "Done."
+
+    batch = desk.batch(wrap(Step("refund", refund, version="2"), store=desk.store))
+    new = (await batch.experiment()).new
+    assert (new.shipped, new.failed, new.in_review, bank) == (1, 1, 1, [])
+    assert (await batch._client.reviews.page()).entries == ()
 
 
 async def test_tool_that_the_batch_has_called_is_rejected_before_any_row_runs() -> None:

@@ -154,6 +154,9 @@ async def test_reviewers_value_counts_in_an_audit_that_draws_its_row() -> None:
     batch = await desk.run(coordinator := desk.version("a", wrong={0}))
     await coordinator.correct((await batch.rows())[0].run_id, team(0), by="ann")
     await (audit := Audit(coordinator, "week")).draw()
+    assert ((await audit.estimate()).wrong, await wrong_ids(batch)) == (0, [0])
+    await desk.batch(desk.version("b", wrong={0})).retry(stale=True)
+    await audit.draw(again=True)
     estimate = await audit.estimate()
     assert (estimate.labels, estimate.wrong, estimate.unlabelled) == (1, 1, 0)
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from agentraft_ray import File, Pipeline, Step, Task, llm, wrap
+from agentraft_ray import File, InMemoryCheckpointStore, Pipeline, Step, Task, llm, wrap
 from agentraft_ray._serving.encoders.classifier import CLASSIFIER_CONFIG
 from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray._util.extras import is_installed
@@ -75,6 +75,24 @@ async def test_classifier_answers_the_rows_that_it_is_sure_of(
         for text in ("invoice parcel", File(b"invoice invoice invoice")):
             (step,) = (await coordinator.run(Task("Sort", {"text": text}))).steps
             assert (step.output, step.model) == ("login", LARGE)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fast_polling")
+async def test_experiment_tries_a_classifier(
+    server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0)
+    store = InMemoryCheckpointStore()
+    async with wrap(Step("sort", sort(server, LARGE)), store=store) as pilot:
+        await pilot.batch([{"text": SURE}, {"text": "invoice parcel"}], name="june").aio.run()
+    staged = Step("sort", sort(server, [first_stage(tmp_path), LARGE], engine=ENGINE))
+    async with wrap(staged, store=store) as coordinator:
+        found = await coordinator.batch(name="june").aio.experiment()
+    assert [(it["old_output"], it["new_output"]) for it in found.differences()] == [
+        ("login", "delivery")
+    ]
+    assert (found.rows, len(server.requests)) == (2, 3)
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ class RightAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
         at: The Unix time of the latest label, or 0 for an answer from a table.
         draw: The id of the comparison's draw in which that label was given, or "".
         is_exact: Whether a human has seen or entered the value in its final form.
+        version: The `Entry.version` at the time of the latest label.
     """
 
     value: bytes | None = None
@@ -34,6 +35,7 @@ class RightAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     at: float = 0.0
     draw: str = ""
     is_exact: bool = False
+    version: str = ""
 
     def with_value(self, value: bytes | None) -> RightAnswer:
         """Return the answer with a human's newer value, which ends earlier confirmations."""

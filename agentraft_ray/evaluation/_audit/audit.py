@@ -308,13 +308,14 @@ class Audit:
         table = self._table
         positions = [row.position]
         [before] = await table.entries(positions)
+        is_revision = row.labeller is not None
         with_label = partial(
             labelled,
             source="audit",
             at=time.time(),
             step=row.answered_step,
             content=row.content,
-            is_revision=row.labeller is not None,
+            is_revision=is_revision,
         )
         right = row.outputs[row.shown] if judgment == "right" else value
         marks = {row.mark: judgment == "right"} if judgment in ("right", "wrong") else {}
@@ -324,9 +325,10 @@ class Audit:
         is_wrong = row.is_labelled_wrong and not row.is_unsure
         marks |= {row.mark: False} if is_wrong else {}
         corrected = value if is_wrong and row.is_last_step else None
-        is_right = None if row.is_unsure else not is_wrong
-        made = await self._reader.decision(row, labeller[0], is_right=is_right)
-        await send_label(self._client, table, before, made, corrected, self._grader.compiled)
+        if is_revision or not row.is_unsure:
+            is_right = None if row.is_unsure else not is_wrong
+            made = await self._reader.decision(row, labeller[0], is_right=is_right)
+            await send_label(self._client, table, before, made, corrected, self._grader.compiled)
         entry = await table.update(row.position, lambda _, now: with_label(now, right, marks))
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:

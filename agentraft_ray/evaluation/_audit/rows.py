@@ -87,7 +87,7 @@ class AuditReader:
     async def drawn(self, entry: Entry, sample: Sample, old: AuditRow | None) -> AuditRow:
         """Return a row as it is now, with the label and samples of `old` that still apply."""
         result = entry.result
-        own = await self._own_result(entry)
+        own = await self._own_result(entry, old)
         run_id = self.table.run_id(entry, result.generation if result and not own else None)
         row = AuditRow(entry.position, entry.content, sample.id, run_id, sample.step)
         output = result.output if result else None
@@ -119,15 +119,21 @@ class AuditReader:
         row.answer = entry.right_answer(row.answered_step)
         return row
 
-    async def _own_result(self, entry: Entry) -> bytes | None:
-        """Return the output that has passed, if a human's value has replaced or held it.
+    async def _own_result(self, entry: Entry, old: AuditRow | None) -> bytes | None:
+        """Return the output that has passed, if a label has replaced it or a value holds it.
 
-        Repairing the errors that humans have found must not lower the estimate.
+        Repairing the errors that labels have found must not lower the estimate. In contrast,
+        the reviews of the row's present version are a part of the measured process.
         """
         if is_untouched(entry) or not entry.has_ended:
             return None
         own = await own_output(self.client, self.table, entry)
-        return own.data if entry.status == "succeeded" or own.status == "held" else None
+        answer = entry.right_answer()
+        is_labelled = answer is not None and answer.is_exact
+        if answer is not None and (answer.source, answer.version) == ("review", entry.version):
+            is_labelled = False
+        is_repaired = entry.status == "succeeded" and (is_labelled or (old and old.is_corrected))
+        return own.data if is_repaired or own.status == "held" else None
 
     async def decision(self, row: AuditRow, by: str, *, is_right: bool | None) -> HumanDecision:
         """Return the decision of a row's label, or for None the withdrawal of its label."""
