@@ -147,7 +147,7 @@ async def test_tools_need_a_confirmation_also_in_a_child_that_is_new() -> None:
 
 
 @pytest.mark.slow
-async def test_guards_check_effects_and_only_approvals_are_answered() -> None:
+async def test_guards_check_effects_and_no_question_is_answered() -> None:
     desk = Desk(3)
     await desk.run(wrap(Step("refund", lambda _: "Done."), store=desk.store))
     bank = []
@@ -157,7 +157,7 @@ async def test_guards_check_effects_and_only_approvals_are_answered() -> None:
     async def pay(number: int) -> None:
         bank.append(number)
 
-    @guard.rule(pay)
+    @guard.before(pay)
     def is_allowed(number: int) -> VerificationResult | bool:
         return VerificationResult.abstain("Ask a human.") if number == 0 else False
 
@@ -169,7 +169,7 @@ async def test_guards_check_effects_and_only_approvals_are_answered() -> None:
 
     batch = desk.batch(wrap(Step("refund", refund, version="2"), store=desk.store))
     new = (await batch.experiment()).new
-    assert (new.shipped, new.failed, new.in_review, bank) == (1, 1, 1, [])
+    assert (new.shipped, new.failed, new.in_review, bank) == (0, 1, 2, [])
     assert (await batch._client.reviews.page()).entries == ()
 
 
@@ -376,7 +376,8 @@ async def main():
 
     started = []
     step = Step("sort", sort, version="1" if command == "run" else "2")
-    async with wrap(step, store=url, limits=Limits(lease_ttl_s=5), on_event=on_event) as shop:
+    settings = {"limits": Limits(lease_ttl_s=5), "encryption_key": bytes(32), "on_event": on_event}
+    async with wrap(step, store=url, **settings) as shop:
         rows = [{"id": number} for number in range(30)]
         batch = shop.batch(rows, name="june", id_column="id", goal="Pay", max_concurrency=1).aio
         if command == "run":

@@ -1008,3 +1008,24 @@ async def test_prompt_function_may_be_async(log: list[Any]) -> None:
 
     await run_step(pydantic_ai(Agent(scripted(log)), prompt))
     assert log == [["HELLO"]]
+
+
+async def test_experiment_approves_a_tool_that_then_does_not_run() -> None:
+    sent = []
+
+    def mail() -> str:
+        sent.append("mail")
+        return "Sent as number 17."
+
+    def version(name: str) -> Step:
+        agent = Agent(TestModel(), tools=[Tool(mail, requires_approval=True)])
+        return Step("agent", pydantic_ai(agent, effects=["mail"]), version=name)
+
+    async with wrap(version("1"), verifier=RulesVerifier(), store="memory") as old:
+        batch = old.batch([{"id": 1}], name="mails", goal="Send the mail").aio
+        await batch.run()
+        await old.answer(str((await batch.rows())[0].run_id), "yes")
+        await batch.run()
+        async with wrap(version("2"), verifier=RulesVerifier(), store=old.client.store) as new:
+            found = await new.batch(name="mails").aio.experiment()
+    assert (found.old.shipped, found.new.shipped, found.differing, sent) == (1, 1, 0, ["mail"])

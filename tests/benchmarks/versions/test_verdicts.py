@@ -1,0 +1,36 @@
+"""Tests of `python -m benchmarks versions verdicts`, on invented outputs."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.__main__ import main
+
+
+@pytest.mark.slow
+def test_verdicts_are_counted(tmp_path: Path) -> None:
+    rows = [
+        {
+            "group": str(number),
+            "inputs": {"text": str(number)},
+            "gold": "cash",
+            "samples": [
+                {"output": "loans" if number < 8 else "cash"},
+                {"output": "cards" if number < 20 else "cash"},
+            ],
+        }
+        for number in range(24)
+    ]
+    (tmp_path / "banking.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    paths = [f"--data={tmp_path}", f"--json={tmp_path}/out.json"]
+    assert main(["versions", "verdicts", "--draws=1", *paths]) == 0
+    found = json.loads((tmp_path / "out.json").read_text())["verdicts"]
+    assert [(one["true_change"], one["counts"]) for one in found.values()] == [
+        (0.5, {"better": 1}),
+        (0, {"undecided": 1}),
+        (0.5, {"undecided": 1}),
+        (0, {"undecided": 1}),
+    ]
