@@ -204,6 +204,16 @@ async def test_both_texts_may_be_right_and_an_output_that_has_not_shipped_is_no_
     assert [row.cause for row in await batch.rows()] == ["", "LabelledWrong:reply"]
 
 
+async def test_label_of_a_replaced_output_keeps_the_reviewers_value() -> None:
+    desk, batch, audit = await two_batches(1, {0}, ())
+    coordinator = desk.version("a")
+    await coordinator.correct((await batch.rows())[0].run_id, "loans", by="ann")
+    await audit.draw()
+    await audit.label("0", "neither")
+    [row] = await batch.rows()
+    assert (row.output, row.answer, row.cause) == ("loans", "loans", "")
+
+
 @dataclass
 class Ticket:
     team: str

@@ -232,9 +232,10 @@ class ComparisonAudit:
             compiled = None
         is_right = label.marks.get(side.mark or b"")
         value = side.own.data if is_right else label.value
-        if is_right is not None and not is_experiment(table.name):
+        if side.own.data is not None and not is_experiment(table.name):
             reader = AuditReader(self._client, table)
             row = await reader.drawn(side.entry, Sample(), None)
+            row.shown = row.add(side.own.data)  # A reviewer may have replaced it since.
             made = await reader.decision(row, by, is_right=is_right)
             correction = None if is_right or row.effects else value
             await send_label(self._client, table, side.entry, made, correction, compiled)
