@@ -1,6 +1,7 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._comparison import BatchComparison, ComparedBatch
 from agentraft_ray.batch._forecast import CostForecast
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._jobs.status import ProviderJob
@@ -20,12 +21,14 @@ __all__ = [
     "AnswerCounts",
     "AsyncBatch",
     "Batch",
+    "BatchComparison",
     "BatchInput",
     "BatchPlan",
     "BatchReport",
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "ComparedBatch",
     "CostForecast",
     "PauseKind",
     "ProviderJob",

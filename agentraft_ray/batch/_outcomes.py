@@ -8,7 +8,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
     describe_waits,
     waits_only_for_humans,
+    with_culprit,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
@@ -30,6 +31,7 @@ from agentraft_ray._result import RunResult, complete, status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._right_answers import with_reviewed
 from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
@@ -39,7 +41,14 @@ from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
-from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    LogCorrupted,
+    MaxRetriesExceeded,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
@@ -79,6 +88,7 @@ class Cause(TypedDict):
     cause_kind: str
     cause: str
     reason: str
+    culprit: NotRequired[str]
 
 
 @dataclass(frozen=True)
@@ -141,6 +151,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         wrong = objection_cause(totals.objections[-1])
         reason = f"{wrong['reason']} {cause['reason']}"
         cause = wrong if result.success else cause | {"reason": reason}
+    if totals.reviewed_at and totals.output is not None:
+        entry = with_reviewed(entry, totals.output, totals.reviewed_at)
     return replace(
         entry,
         status=result.status,
@@ -148,6 +160,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         started_at=0,
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
+        inherited=inherited_cost,
         cost=cost + entry.prepaid + (Amount.of(totals.cost.live) - inherited_cost),
         charged=charged + entry.prepaid + (Amount.of(totals.charged.live) - inherited_charge),
         effects=tuple(
@@ -184,6 +197,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         first_reply=totals.first_reply,
         first_output=entry.first_output if totals.first_reply == entry.first_reply else None,
         grades=entry.grades if totals.log_index == entry.log_index else None,
+        own=entry.own if totals.log_index == entry.log_index else None,
         needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
         is_unverified=any(wait.is_unverified for wait in waits),
     )
@@ -265,12 +279,14 @@ def objection_cause(decision: HumanDecision) -> Cause:
 def is_unchecked_correction(decision: HumanDecision) -> bool:
     """Return True if an auditor's value replaces the result once its type has been checked."""
     is_value = (decision.about, decision.kind) == ("label", "accept")
-    return is_value and not (decision.is_settled or decision.needs_approval)
+    is_entered = is_value and decision.edited_by is not None
+    return is_entered and not (decision.is_settled or decision.needs_approval)
 
 
 def _result_cause(result: RunResult) -> Cause:
-    cause = _cause_of(result)
-    reason = result.error or ""
+    culprit = result.error_fields.get("culprit", "")
+    cause = with_culprit(_cause_of(result), culprit)
+    reason = (result.error or "").removeprefix(f"{MaxRetriesExceeded.__name__}: ")
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
         cause = f"RejectedByReviewer:{step}"
@@ -278,25 +294,26 @@ def _result_cause(result: RunResult) -> Cause:
     if result.success and (kept := [effect for effect in result.effects if effect.is_kept]):
         calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
         reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
-    return Cause(cause_kind=cause and result.error_kind, cause=cause, reason=_short(reason))
+    kind = cause and result.error_kind
+    return Cause(cause_kind=kind, cause=cause, reason=_short(reason), culprit=culprit)
 
 
 def _cause_of(result: RunResult) -> str:
     if result.status in ("succeeded", "running"):
         return ""
-    error_type = result.error_fields.get("error_type")
-    return ":".join(
-        filter(
-            None,
-            [result.error_kind, result.error_fields.get("step"), error_type and error_type.value],
-        )
-    )
+    is_exhausted = result.error_kind == MaxRetriesExceeded.__name__
+    kind = "failed" if is_exhausted else result.error_kind
+    return ":".join(filter(None, [kind, result.error_fields.get("step")]))
 
 
 def wait_cause(waits: Sequence[Wait]) -> Cause:
     """Return the cause of a row that waits."""
-    reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
-    return Cause(cause_kind=waits[0].kind, cause=waits[0].summary, reason=reason)
+    first, *others = waits
+    if first.cause and not first.children and not others:
+        reason = _short(f"Step {first.step!r} needs review: {first.message}")
+    else:
+        reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
+    return Cause(cause_kind=first.kind, cause=first.summary, reason=reason, culprit=first.culprit)
 
 
 def error_cause(error: AgentRaftError) -> Cause:

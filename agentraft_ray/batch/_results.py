@@ -42,7 +42,9 @@ class BatchRow:
         position: The row's index in the order in which the batch first read its input.
         status: "waiting" means that the row needs a human's decision, a fix such as a valid API
             key, or another `Batch.run`.
-        cause: A short key by which to group rows that did not succeed, or "".
+        cause: A short key by which to group rows that did not succeed, or "". It has the kind, the
+            step, and in brackets the check or other culprit, as in "rejected:reply (is_polite)" or
+            "disagreement:sort (no vote from small)".
         reason: Why the row failed or waits, or "".
         attempts: The number of attempts at all steps, including retries of the row.
         cost: The cost of the row, including its retries.
@@ -70,7 +72,8 @@ class BatchRow:
             "; ", or None.
         probability: Their lowest `StepRun.probability`, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
-        answer: The row's value in `answer_column`, or None if it has no known answer.
+        answer: The row's right answer, or None if it is unknown. It is the latest value that an
+            auditor or reviewer has supplied, or else the value in `answer_column`.
     """
 
     id: str | None

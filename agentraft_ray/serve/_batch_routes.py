@@ -31,7 +31,7 @@ from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
-from agentraft_ray.serve._batch_pages import BatchPages, CausePage, RowPage, RowSort
+from agentraft_ray.serve._batch_pages import BatchPages, CausePage, CoursePage, RowPage, RowSort
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -44,7 +44,7 @@ from agentraft_ray.serve._routes import (
 from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
 
-__all__ = ["batch_router"]
+__all__ = ["batch_router", "private_folder"]
 
 _MAX_POSITION = 10_000_000_000
 _MAX_ROWS = 200  # The maximum number of rows in one page, and in one action request.
@@ -160,17 +160,45 @@ async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     return await batch.cause_page()
 
 
+@batch_router.get("/{name}/course", response_model=CoursePage, responses=problems(404))
+async def get_batch_course(_: Reader, batch: NamedBatch) -> CoursePage:
+    """Return the outcomes, throughput and cost of a batch over time."""
+    return await batch.course_page()
+
+
+@batch_router.post("/{name}/pause", response_model=BatchStatus, responses=problems(404))
+async def pause_batch(principal: Operator, batch: NamedBatch) -> BatchStatus:
+    """Stop starting rows in all processes. The rows in progress end, and then `run` returns."""
+    check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+    await batch.pause(f"The batch was paused by {principal.name}.")
+    return await batch.status(refresh=False)
+
+
+@batch_router.post("/{name}/unpause", response_model=BatchStatus, responses=problems(404, 409))
+async def unpause_batch(principal: Operator, batch: NamedBatch) -> BatchStatus:
+    """End a pause that was requested. The server starts no rows.
+
+    Callers of `process` and `map_dataset` continue with their next block. A program whose `run` has
+    returned must run again, which also ends a pause by a limit such as the budget.
+    """
+    status = await batch.status(refresh=False)
+    check_pipeline_access(principal, status.pipeline)
+    if status.pause_kind not in (None, "manual"):
+        raise Refusal(409, "conflict", f"A limit has paused the batch. {status.redacted_reason}")
+    await batch.unpause()
+    return await batch.status(refresh=False)
+
+
 _TABLE_TYPES = {
     ".csv": "text/csv",
     ".xlsx": "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
 }
 
 
-def _private_file(
-    kind: Annotated[Literal["csv", "xlsx"], Query(alias="format")] = "csv",
-) -> Iterator[pathlib.Path]:
+def private_folder() -> Iterator[pathlib.Path]:
+    """Yield a folder that is removed after the response."""
     with TemporaryDirectory(prefix="agentraft-") as folder:
-        yield pathlib.Path(folder, f"table.{kind}")
+        yield pathlib.Path(folder)
 
 
 @batch_router.get(
@@ -185,10 +213,12 @@ async def export_batch(
     _: HeavySlot,
     principal: Reader,
     batch: NamedBatch,
-    path: Annotated[pathlib.Path, Depends(_private_file)],
+    folder: Annotated[pathlib.Path, Depends(private_folder)],
+    kind: Annotated[Literal["csv", "xlsx"], Query(alias="format")] = "csv",
 ) -> FileResponse:
     """Return the table of `agentraft batch export` as a CSV or Excel file."""
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+    path = folder / f"table.{kind}"
     await export_temporary(batch, path)
     return FileResponse(
         path, media_type=_TABLE_TYPES[path.suffix], filename=batch.name + path.suffix
@@ -209,6 +239,9 @@ async def list_batch_rows(
     blocked: Annotated[bool | None, Query(description="Whether an action was blocked.")] = None,
     changed: Annotated[bool | None, Query(description="Whether the input has changed.")] = None,
     stale: Annotated[bool | None, Query(description="Whether the pipeline has changed.")] = None,
+    wrong: Annotated[
+        bool | None, Query(description="Whether the output is known to be wrong.")
+    ] = None,
     sort: Annotated[
         RowSort,
         Query(
@@ -238,6 +271,7 @@ async def list_batch_rows(
         blocked=blocked,
         changed=changed,
         stale=stale,
+        wrong=wrong,
     )
     return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
 

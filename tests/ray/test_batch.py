@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 import ray.data
 
-from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, StepContext, wrap
+from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 
 # Ray Data warns about its own defaults.
@@ -169,3 +169,33 @@ def test_new_checks_run_on_the_stored_outputs(cluster: Cluster, tmp_path: Path) 
         (tmp_path / "closed").touch()
         assert batch.retry(stale=True, pipeline="tests.ray.test_batch:CHECKED").succeeded == 3
         assert [row.cost.tokens for row in batch.rows()] == [30, 50, 50]
+
+
+def payout(version: str) -> Pipeline:
+    def look_up() -> str:
+        return "open"
+
+    def pay(ctx: Any) -> str:
+        ctx.call(look_up, name="look_up")
+        ctx.once("refund", refund, ctx.task.inputs["folder"], version)
+        return version
+
+    child = Pipeline([Step("pay", pay, version=version, approve_before=True)], "payment")
+
+    def settle(ctx: Any) -> str:
+        return str(ctx.run(child, Task("Pay", ctx.task.inputs)))
+
+    return Pipeline([Step("settle", settle, version=version)], "payouts")
+
+
+def test_experiment_starts_no_effect_on_any_worker(cluster: Cluster, tmp_path: Path) -> None:
+    name = uuid.uuid4().hex
+    rows = [{"id": number, "folder": str(tmp_path)} for number in range(3)]
+    batch = wrap(payout("1"), cluster=cluster).batch(rows, name=name, id_column="id", goal="Pay")
+    batch.run()
+    assert (batch.accept(), batch.run().succeeded) == (3, 3)
+    changed = wrap(payout("2"), cluster=cluster).batch(name=name)
+    found = changed.experiment(read_only=["look_up"])
+    assert (found.rows, found.new.shipped, found.differing) == (3, 3, 3)
+    assert (tmp_path / "refunds").read_text().split() == ["1"] * 3
+    assert [row.output for row in batch.rows()] == ["1"] * 3
