@@ -238,7 +238,8 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
         step, outcome.output.digest
     ):
         outcome = "wait"
-    if isinstance(outcome, HumanDecision):
+    # An output that repeats a confirmed output is still the step's own work.
+    if isinstance(outcome, HumanDecision) and not outcome.confirms(new):
         output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
         decision = msgspec.structs.replace(outcome, output=output, is_settled=True)
         if seen and output.digest != new and not is_disputed:

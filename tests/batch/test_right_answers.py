@@ -61,6 +61,7 @@ async def test_labels_protect_and_grade_every_later_version(vote: Any, has_pipel
     new = desk.version("b", wrong={1, 5, 6}, vote=vote)
     status = await (batch := desk.batch(new)).retry(stale=True)
     assert status.waiting == 2
+    assert "human" not in {row.accepted for row in await batch.rows(ids=[2, 3, 4])}
     assert [row.output for row in await batch.rows()] == [team(n) for n in range(12)]
     assert await wrong_ids(batch) == await wrong_ids(AsyncBatch(new.client, "week")) == [1, 5, 6]
     report = await batch.report()

@@ -211,7 +211,8 @@ async def test_step_of_a_child_needs_a_trial() -> None:
 
 
 async def test_answer_that_cannot_be_compared_fails_its_task() -> None:
-    report = await evaluate(Step("read", lambda _: {"total": 10}), ROWS[1:2], faults=[], **COLUMNS)
+    step = Step("read", lambda _: {"total": 10, "tax": 0})
+    report = await evaluate(step, ROWS[1:2], faults=[], **COLUMNS)
     assert "cannot be compared" in report.evaluation.clean_runs[0].skipped
 
 
