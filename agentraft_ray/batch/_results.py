@@ -42,7 +42,9 @@ class BatchRow:
         position: The row's index in the order in which the batch first read its input.
         status: "waiting" means that the row needs a human's decision, a fix such as a valid API
             key, or another `Batch.run`.
-        cause: A short key by which to group rows that did not succeed, or "".
+        cause: A short key by which to group rows that did not succeed, or "". It has the kind, the
+            step, and in brackets the check or other culprit, as in "rejected:reply (is_polite)" or
+            "disagreement:sort (no vote from small)".
         reason: Why the row failed or waits, or "".
         attempts: The number of attempts at all steps, including retries of the row.
         cost: The cost of the row, including its retries.
@@ -202,7 +204,8 @@ class BatchStatus:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain data for JSON."""
-        return asdict(self) | {"warnings": list(self.warnings)}
+        lists = {"warnings": list(self.warnings), "jobs": list(map(asdict, self.jobs))}
+        return asdict(self) | lists
 
     def _repr_html_(self) -> str:
         counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]
