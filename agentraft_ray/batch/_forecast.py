@@ -18,7 +18,10 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 
 __all__ = ["CostForecast", "Forecaster"]
 
-_MAX_ROWS = 256  # The number of finished rows whose logs are read.
+# The number of logs to read lies between these limits, and follows the number of new rows. A
+# nightly run that adds a few rows would otherwise spend most of its time in the archive.
+_MIN_ROWS = 32
+_MAX_ROWS = 256
 _MAX_READS = 32
 _SAMPLE_ADVICE = "Run a sample first, with sample=100 (--sample 100)"
 
@@ -100,12 +103,12 @@ class Forecaster:
         self, compiled: CompiledPipeline, inputs: Inputs, settings: BatchSettings
     ) -> CostForecast:
         """Return the forecast for at least one row."""
-        if not self._chosen:
+        if len(self._chosen) < MIN_POINTS:
             return self.without_rows(inputs.rows)
         costs = RowCosts(self._logs, compiled)
-        rows = _since_prices(await self._read(costs))
+        rows = _since_prices(await self._read(costs, max(_MIN_ROWS, inputs.rows)))
         if len(rows) < MIN_POINTS:
-            return self.without_rows(inputs.rows, len(rows))
+            return self.without_rows(inputs.rows)
         tokens = extrapolate([Point(row.size, row.tokens) for row in rows], inputs)
         unpriced = sum(not row.is_priced for row in rows)
         usd = None
@@ -132,21 +135,22 @@ class Forecaster:
             shortfall=" ".join(filter(None, shortfalls)),
         )
 
-    def without_rows(self, rows: int | None, usable: int = 0) -> CostForecast:
+    def without_rows(self, rows: int | None) -> CostForecast:
         """Return the forecast for a batch that has too few finished rows."""
-        if len(self._chosen) >= MIN_POINTS:
+        count = len(self._chosen)
+        if count >= MIN_POINTS:
             problem = (
                 "The logs of the finished rows are unavailable, or show only part of their cost"
             )
-        elif usable:
-            problem = f"It needs {MIN_POINTS} finished rows of this version, and has {usable}"
+        elif count:
+            problem = f"It needs {MIN_POINTS} finished rows of this version, and has {count}"
         elif self._has_other_versions:
             problem = "No row has finished with this version of the pipeline"
         else:
             problem = "No row has finished"
         return CostForecast(rows=rows, missing=f"{problem}. {_SAMPLE_ADVICE}.")
 
-    async def _read(self, costs: RowCosts) -> list[RowCost]:
+    async def _read(self, costs: RowCosts, limit: int) -> list[RowCost]:
         """Return the chosen rows that show their whole cost, in their order of starting."""
         reads = asyncio.Semaphore(_MAX_READS)
 
@@ -154,7 +158,7 @@ class Forecaster:
             async with reads:
                 return await costs.read(self._table.run_id(entry))
 
-        entries = sorted(self._chosen, key=lambda entry: entry.position)
+        entries = sorted(self._chosen[:limit], key=lambda entry: entry.position)
         return [row for row in await asyncio.gather(*map(read, entries)) if row is not None]
 
 

@@ -94,6 +94,13 @@ async def test_forecast_counts_only_the_valid_rows_that_start() -> None:
     assert "The forecast excludes the 1 rows that run again." in str(plan)
 
 
+async def test_forecast_for_a_few_rows_reads_few_logs() -> None:
+    rows = documents(*SHORT * 3)
+    async with coordinator_of(reader()) as coordinator:
+        await batch_of(coordinator, rows[:-1]).run()
+        assert (await forecast_of(coordinator, rows)).based_on == 32
+
+
 async def test_forecast_without_finished_rows_says_what_is_missing() -> None:
     rows = documents(*SHORT)
     plans = []
