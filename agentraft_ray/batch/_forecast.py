@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._extrapolation import MIN_POINTS, Inputs, Point, Total, extrapolate
+from agentraft_ray.batch._jobs.steps import job_sources
 from agentraft_ray.batch._row_costs import RowCost, RowCosts
-from agentraft_ray.checkpoint._batches.counters import NOTHING
-from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
+from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
+from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
 __all__ = ["CostForecast", "Forecaster"]
@@ -24,6 +25,10 @@ _MIN_ROWS = 32
 _MAX_ROWS = 256
 _MAX_READS = 32
 _SAMPLE_ADVICE = "Run a sample first, with sample=100 (--sample 100)"
+_STALE_ADVICE = (
+    "Run any stale rows again with retry(stale=True) (batch retry --stale), or else another sample "
+    "with sample=100 (--sample 100)"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,13 +91,14 @@ class Forecaster:
         self._version = version
         self._chosen: list[Entry] = []
         self._has_other_versions = False
-        self._spent = NOTHING
+        self._bought: dict[bytes, Amount] = {}  # The replies of new rows, by their source.
 
     def note(self, entries: Sequence[Entry]) -> None:
         """Keep the finished rows with the lowest keys, which are a random sample."""
-        # The replies that were bought for new rows are part of the forecast.
-        others = (it for it in entries if it.has_run or it.status != "pending")
-        self._spent = sum((entry.charged for entry in others), self._spent)
+        new = (it for it in entries if it.status == "pending" and not it.has_run)
+        for reply in (reply for entry in new for reply in entry.replies if not reply.job):
+            known = self._bought.get(reply.source, NOTHING)
+            self._bought[reply.source] = known + Amount.of(reply.cost)
         finished = [entry for entry in entries if _is_finished(entry)]
         # Rows that ran before a first stage was added are not stale, but have cost more.
         current = [entry for entry in finished if entry.version == self._version]
@@ -100,7 +106,7 @@ class Forecaster:
         self._chosen = heapq.nsmallest(_MAX_ROWS, self._chosen + current, key=lambda it: it.key)
 
     async def forecast(
-        self, compiled: CompiledPipeline, inputs: Inputs, settings: BatchSettings
+        self, compiled: CompiledPipeline, inputs: Inputs, settings: BatchSettings, head: Head
     ) -> CostForecast:
         """Return the forecast for at least one row."""
         if len(self._chosen) < MIN_POINTS:
@@ -118,9 +124,10 @@ class Forecaster:
         if not unpriced and costs.may_use_jobs:
             with_jobs = extrapolate([Point(row.size, row.usd_with_jobs) for row in rows], inputs)
         chosen = with_jobs if settings.provider_jobs else usd
+        spent = self._spent(head, job_sources(compiled))
         shortfalls = (
-            _shortfall(_dollars, chosen, settings.budget_usd, self._spent.usd_at_least),
-            _shortfall(_tokens, tokens, settings.budget_tokens, self._spent.tokens),
+            _shortfall(_dollars, chosen, settings.budget_usd, spent.usd_at_least),
+            _shortfall(_tokens, tokens, settings.budget_tokens, spent.tokens),
         )
         return CostForecast(
             rows=inputs.rows,
@@ -135,9 +142,16 @@ class Forecaster:
             shortfall=" ".join(filter(None, shortfalls)),
         )
 
+    def _spent(self, head: Head, sources: set[bytes]) -> Amount:
+        """Return the budget's use, without the orders and replies that the forecast includes."""
+        ordered = (job.reserved for job in head.jobs.values() if job.is_open)
+        usable = (amount for source, amount in self._bought.items() if source in sources)
+        return head.charged - sum(itertools.chain(ordered, usable), NOTHING)
+
     def without_rows(self, rows: int | None) -> CostForecast:
         """Return the forecast for a batch that has too few finished rows."""
         count = len(self._chosen)
+        advice = _SAMPLE_ADVICE
         if count >= MIN_POINTS:
             problem = (
                 "The logs of the finished rows are unavailable, or show only part of their cost"
@@ -146,9 +160,10 @@ class Forecaster:
             problem = f"It needs {MIN_POINTS} finished rows of this version, and has {count}"
         elif self._has_other_versions:
             problem = "No row has finished with this version of the pipeline"
+            advice = _STALE_ADVICE
         else:
             problem = "No row has finished"
-        return CostForecast(rows=rows, missing=f"{problem}. {_SAMPLE_ADVICE}.")
+        return CostForecast(rows=rows, missing=f"{problem}. {advice}.")
 
     async def _read(self, costs: RowCosts, limit: int) -> list[RowCost]:
         """Return the chosen rows that show their whole cost, in their order of starting."""

@@ -84,7 +84,7 @@ class BatchPlan:
         dropped_columns: The columns that are no longer read, and that kept results may have used.
         skipped: The files of the input that were not read.
         jobs: With `provider_jobs`, sentences that say which requests go into jobs, and why the
-            others do not.
+            others do not. Further sentences say what happens to the jobs that are open.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
         forecast: The expected cost of the new rows that start, or None if none starts. It excludes
             the rows in `again` and `checked`.

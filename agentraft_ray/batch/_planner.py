@@ -295,11 +295,15 @@ class Planner:
         request = self._request
         if not inputs.rows or request.compiled is None:
             return None
-        return await self._forecaster.forecast(request.compiled, inputs, request.settings)
+        return await self._forecaster.forecast(
+            request.compiled, inputs, request.settings, self._head
+        )
 
     def _jobs(self) -> tuple[str, ...]:
         request = self._request
-        return () if request.compiled is None else describe_jobs(request.compiled, request.settings)
+        if request.compiled is None:
+            return ()
+        return describe_jobs(request.compiled, request.settings, self._head)
 
     def _draw_sample(self) -> None:
         head = self._head

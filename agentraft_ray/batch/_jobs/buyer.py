@@ -118,7 +118,9 @@ class Buyer:
             self._accepted_limit = config.max_tokens
             text, cost = booked_reply(config, reply, self._prices, in_job=False)
             request = self.request
-            bought = PrepaidReply(request.step, request.sample, order.digest, "", text, cost)
+            bought = PrepaidReply(
+                request.step, request.sample, order.digest, "", text, cost, request.source
+            )
             await self._ledger.deliver_live(order.position, bought)
 
     def _note_rejection(self, config: ProviderConfig, message: str) -> None:

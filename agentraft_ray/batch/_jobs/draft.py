@@ -154,7 +154,9 @@ class JobDraft:
             own_price(config.provider, [config.model], self._prices),
         )
         replies = {
-            order.position: PrepaidReply(request.step, request.sample, order.digest)
+            order.position: PrepaidReply(
+                request.step, request.sample, order.digest, source=request.source
+            )
             for order in orders
         }
         token = secrets.token_hex(_TOKEN_BYTES)

@@ -53,7 +53,7 @@ class Patience:
         if not is_transient(fault) or self.waited_s > self._timeout_s:
             raise JobsStoppedError(
                 f"The batch cannot {action} ({fault.kind.value}). Fix the cause and run it again, "
-                "or pass provider_jobs=False (--no-provider-jobs).",
+                "or give up its open jobs with provider_jobs=False (--no-provider-jobs).",
                 fault.message,
             )
         warn_once("A batch waits for %s, which is unavailable for jobs.", fault.source)

@@ -15,19 +15,21 @@ from agentraft_ray._providers.registry import split_model
 from agentraft_ray._providers.tiers import requested_tier
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.checkpoint._batches.table import BatchSettings
+from agentraft_ray.checkpoint._batches.table import BatchSettings, Head
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._provider_jobs import name_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._prompt import Prompt, may_abstain
 
-__all__ = ["FirstRequest", "JobStep", "check_jobs", "describe_jobs", "job_steps"]
+__all__ = ["FirstRequest", "JobStep", "check_jobs", "describe_jobs", "job_sources", "job_steps"]
 
 _ALWAYS_LIVE = (
     "Live in any case: the first rows, retries, further samples, judges, and requests that consist "
     "mostly of text in the prompt cache."
 )
 _SOURCE_BYTES = 8
+_MAX_LISTED_JOBS = 5
 _RETENTION = "Anthropic's jobs are not eligible for zero data retention."
 
 
@@ -95,6 +97,11 @@ def job_steps(compiled: CompiledPipeline) -> list[JobStep]:
     ]
 
 
+def job_sources(compiled: CompiledPipeline) -> set[bytes]:
+    """Return the `FirstRequest.source` of each reply that a pipeline can use."""
+    return {request.source for step in job_steps(compiled) for request in step.requests}
+
+
 def _job_step(plan: Plan, index: int, prompt: object) -> JobStep:
     name = plan.name(index)
     spec = plan.step(index)
@@ -136,14 +143,37 @@ def _reason_to_stay_live(request: FirstRequest) -> str:
     return ""
 
 
-def describe_jobs(compiled: CompiledPipeline, settings: BatchSettings) -> tuple[str, ...]:
-    """Return the lines with which a plan shows which requests go into jobs."""
+def describe_jobs(
+    compiled: CompiledPipeline, settings: BatchSettings, head: Head
+) -> tuple[str, ...]:
+    """Return a plan's lines about the open jobs, and about the requests that go into jobs."""
+    open_jobs = tuple(_fates_of_jobs(compiled, settings, head))
     if not settings.provider_jobs:
-        return ()
+        return open_jobs
     steps = job_steps(compiled)
     lines = [line for step in steps for line in _lines_about(step)]
     providers = {request.declared.provider for step in steps for request in step.requests}
-    return *lines, _ALWAYS_LIVE, *([_RETENTION] if "anthropic" in providers else [])
+    return *lines, _ALWAYS_LIVE, *([_RETENTION] if "anthropic" in providers else []), *open_jobs
+
+
+def _fates_of_jobs(
+    compiled: CompiledPipeline, settings: BatchSettings, head: Head
+) -> Iterator[str]:
+    jobs = [job for job in head.jobs.values() if job.is_open]
+    sources = job_sources(compiled) if jobs else set()
+    for job in jobs[:_MAX_LISTED_JOBS]:
+        if job.source not in sources:
+            fate = (
+                "is cancelled, because the prompt or the model has changed. Its finished replies "
+                "are paid for, but not used"
+            )
+        elif settings.provider_jobs:
+            fate = "stays open while rows await it"
+        else:
+            fate = "is cancelled. Its finished replies are used"
+        yield f"The {name_of(job)} {fate}."
+    if len(jobs) > _MAX_LISTED_JOBS:
+        yield f"{len(jobs) - _MAX_LISTED_JOBS:,} further jobs are open."
 
 
 def _lines_about(step: JobStep) -> Iterator[str]:

@@ -71,3 +71,24 @@ async def test_budget_is_compared_with_the_chosen_mode_and_counts_open_jobs_once
     assert "will not suffice" in live.shortfall
     await world.leave(await world.batch(ROWS, read()))
     assert not (await forecast_of(world, read(), budget=budget)).shortfall
+
+
+@pytest.mark.parametrize("event", ["cancelled", "edited", "collected"])
+async def test_budget_has_lost_the_replies_that_no_row_will_use(world: World, event: str) -> None:
+    await (await world.batch(ROWS[:10], read())).run()
+    batch = await world.batch(ROWS[:40], read())
+    await world.leave(batch)
+    await world.server.jobs.answer()
+    step = read(CLAUDE, "Study {text}") if event == "edited" else read()
+    if event == "cancelled":
+        await batch.cancel()
+    else:
+        await (await world.batch(None, step)).retry(stale=True)
+    forecast = await forecast_of(world, step)
+    assert forecast.tokens is not None
+    budget = Budget(tokens=world.billed_tokens + forecast.tokens * 9 // 10)
+    shortfall = (await forecast_of(world, step, budget=budget)).shortfall
+    assert bool(shortfall) == (event != "collected")
+    if event != "collected":
+        low, _ = forecast.tokens_interval or (0, 0)
+        assert f"it needs {world.billed_tokens + low:,} tokens" in shortfall
