@@ -131,9 +131,13 @@ class PurchaseRound:
         rest = larger(self._largest.less(live), FREE)
         return Cost(in_job.tokens, in_job.usd_at_least) + rest
 
-    async def finish(self) -> None:
-        """Submit the remaining orders, unless they are too few to wait for."""
-        is_remainder = self._is_out_of_budget or self._ordered < self._live
+    async def finish(self, *, is_first: bool) -> bool:
+        """Submit the remaining orders, unless they are too few to wait for.
+
+        Return True if the round has bought anything. The first purchase of a command is no
+        remainder of the budget, which may suffice only at the price of a job.
+        """
+        is_remainder = (self._is_out_of_budget and not is_first) or self._ordered < self._live
         is_skipped = is_remainder and self._ordered < _MIN_REQUESTS and not self._has_submitted
         for buyer in self._buyers:
             if is_skipped:
@@ -147,3 +151,4 @@ class PurchaseRound:
                 self._name,
                 self._live,
             )
+        return self.has_orders and not is_skipped

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from msgspec import msgpack
@@ -26,6 +27,7 @@ from agentraft_ray.batch._jobs.steps import job_steps
 from agentraft_ray.batch._limits import check_canary, is_failing, pause
 from agentraft_ray.batch._row_task import RowTask
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import task_copy
@@ -70,6 +72,7 @@ class JobStage:
         self._collector = collector.JobCollector(self._ledger, servers, self._timeout_s)
         self._buyers: list[Buyer] = []
         self._unread: list[RowTask] = []  # Rows of the input that no round has taken yet.
+        self._has_bought = False  # Whether this pass has found or submitted a job.
         self._latest: list[int] = []  # The positions of the rows that have started last.
 
     async def run(self, blocks: _Blocks, drain: _Drain) -> None:
@@ -80,13 +83,17 @@ class JobStage:
         async with self._owner, contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._collector.clients.aclose)
             waiting = stack.enter_context(contextlib.closing(ScratchList(self._logs)))
+            unpaid = stack.enter_context(contextlib.closing(ScratchList(self._logs)))
             for request in self._requests:
                 bodies = stack.enter_context(contextlib.closing(ScratchList(self._logs)))
                 shared = self._ledger, self._collector, self._compiled.prices, self._timeout_s
                 self._buyers.append(Buyer(request, bodies, *shared))
             try:
                 await self._acquire()
-                await self._run_rounds(self._queued_then(blocks), waiting, drain)
+                blocks = self._queued_then(blocks)
+                if (await self._table.head()).prepaid != NOTHING:
+                    blocks = self._paid_first(blocks, unpaid)
+                await self._run_rounds(blocks, waiting, drain)
                 await self._collector.until(lambda head: not head.jobs)
             except JobsStoppedError as stop:
                 if reasons := stop.args:
@@ -107,13 +114,29 @@ class JobStage:
             is_known = all(job.state == "running" for job in head.jobs.values())
             return is_known and obsolete.isdisjoint(head.jobs)
 
-        await self._collector.until(is_settled)
+        self._has_bought = bool((await self._collector.until(is_settled)).jobs)
 
     async def _queued_then(self, blocks: _Blocks) -> _Blocks:
         async for entries in self._table.scan(["pending"]):
             yield [RowTask(it) for it in entries if it.has_run and it.left_as is None]
         async for block in blocks:
             yield block
+
+    async def _paid_first(self, blocks: _Blocks, unpaid: ScratchList) -> _Blocks:
+        """Yield the rows that have ordered all their replies before the others.
+
+        Otherwise they would wait for the jobs of newer rows, or for a budget that they hold.
+        """
+        async for block in blocks:
+            ordered = await self._needs_of([row for row in block if row.entry.replies])
+            paid = {row.entry.position for row in ordered if not row.needs}
+            paid.update(row.entry.position for row in block if row.entry.status != "pending")
+            unpaid.append(_encoded([row for row in block if row.entry.position not in paid]))
+            yield [row for row in block if row.entry.position in paid]
+        # A job that has lost all its rows must release its reserve.
+        await self._collector.until(lambda head: head.jobs.keys() <= head.awaited.keys())
+        for data in unpaid:
+            yield _decode_rows(data)
 
     async def _peek(self, blocks: _Blocks, count: int) -> list[RowTask]:
         """Return the next pending rows. Rows that have started need no reply, and continue."""
@@ -123,8 +146,9 @@ class JobStage:
         return self._unread[:count]
 
     def _hold(self, count: int, waiting: ScratchList) -> None:
-        rows = [RowTask(replace(entry, replies=()), task) for entry, task in self._unread[:count]]
-        waiting.append(msgpack.encode(rows))
+        """Move the next rows to chunks, in which earlier orders do not wait for new ones."""
+        for _, rows in itertools.groupby(self._unread[:count], lambda row: bool(row.entry.replies)):
+            waiting.append(_encoded(list(rows)))
         del self._unread[:count]
 
     async def _run_rounds(self, blocks: _Blocks, waiting: ScratchList, drain: _Drain) -> None:
@@ -174,7 +198,7 @@ class JobStage:
             self._hold(await orders.take(await self._needs_of(rows)), waiting)
             if not (orders.has_orders or head.jobs):  # Live rows need not wait for the whole input.
                 await self._release(waiting)
-        await orders.finish()
+        self._has_bought |= await orders.finish(is_first=not self._has_bought)
 
     async def _ended_rows(self) -> list[Entry]:
         """Return some rows that show how long the replies of this version are."""
@@ -236,3 +260,7 @@ class JobStage:
 
     async def _await_replies(self, entries: Sequence[Entry]) -> None:
         await self._collector.until(lambda head: not any(map(head.awaited_by, entries)))
+
+
+def _encoded(rows: Sequence[RowTask]) -> bytes:
+    return msgpack.encode([RowTask(replace(entry, replies=()), task) for entry, task in rows])

@@ -104,3 +104,35 @@ async def test_unknown_price_buys_nothing_under_a_budget_in_dollars(world: World
     for _ in range(2):
         assert (await batch.run()).pause_kind == "budget"
     assert world.job_sizes == []
+
+
+@pytest.mark.parametrize("change", ["added", "edited", "all edited"])
+async def test_job_that_holds_the_whole_budget_is_collected_after_the_input_has_changed(
+    world: World, change: str
+) -> None:
+    budget = Budget(tokens=10_000)
+    rows = table(60, TEXT)
+    await world.leave(await world.batch(rows, read(), budget=budget))
+    [ordered] = world.job_sizes
+    if change == "all edited":
+        rows[1:] = table(60, TEXT + "more")[1:]
+    else:
+        await world.server.jobs.answer()
+        rows[1 : 2 if change == "edited" else 1] = [
+            {"id": n, "text": f"#{n} {TEXT}more"} for n in (1 if change == "edited" else 99, 100)
+        ]
+    status = await (await world.batch(rows, read(), budget=budget)).run()
+    assert status.pause_kind == "budget"
+    assert status.succeeded >= ordered
+    assert world.billed_tokens <= 10_000
+    world.check_bill(status)
+
+
+async def test_few_rows_use_a_job_although_the_budget_does_not_cover_all_reserves(
+    world: World,
+) -> None:
+    live_usd = (await (await world.batch(table(1, TEXT), read())).run()).cost.usd
+    batch = await world.batch(table(11, TEXT), read(), budget=Budget(usd=8.5 * live_usd))
+    status = await batch.run()
+    assert (status.succeeded, len(world.live)) == (11, 1)
+    world.check_bill(status)

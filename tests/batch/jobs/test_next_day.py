@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from agentraft_ray import Step, Vote, llm
@@ -10,6 +12,7 @@ from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.testing.model_server import Reply
 from tests.batch.jobs.world import (
     CLAUDE,
+    DEADLINE_S,
     GPT,
     World,
     both_providers,
@@ -17,6 +20,7 @@ from tests.batch.jobs.world import (
     number_in,
     read,
     table,
+    until,
     values_of,
 )
 
@@ -238,3 +242,53 @@ async def test_pilot_spares_the_next_run_its_live_rows(world: World) -> None:
     status = await batch.run()
     assert (status.succeeded, world.job_sizes, len(world.live)) == (30, [10], 20)
     world.check_bill(status)
+
+
+@pytest.mark.parametrize("place", [0, 8])
+async def test_finished_replies_do_not_wait_for_the_job_of_a_new_row(
+    world: World, place: int
+) -> None:
+    await world.leave(await world.batch(table(8), read()))
+    await world.server.jobs.answer()
+    *rows, new = table(9)
+    rows.insert(place, new)
+    batch = await world.batch(rows, read())
+    async with world.waiting(batch) as running, asyncio.timeout(DEADLINE_S):
+        while (await batch.status()).succeeded < 8:
+            await asyncio.sleep(0.01)
+        await until(lambda: world.server.jobs.running)
+        await world.server.jobs.answer()
+        status = await running
+    assert (status.succeeded, world.job_sizes, world.repeated) == (9, [7, 1], [])
+    world.check_bill(status)
+
+
+async def test_job_whose_rows_have_all_left_the_input_is_cancelled(world: World) -> None:
+    await (await world.batch(table(5), read())).run()
+    await world.leave(await world.batch(table(8), read()))
+    await world.server.jobs.answer(1)
+    async with asyncio.timeout(DEADLINE_S):
+        status = await (await world.batch(table(5), read())).run()
+    assert [job.state for job in world.server.jobs.submitted] == ["completed", "cancelled"]
+    world.check_bill(status)
+    status = await (await world.batch(table(8), read())).run()
+    assert (status.succeeded, world.job_sizes, world.repeated) == (8, [4, 3, 2], [])
+    world.check_bill(status)
+
+
+@pytest.mark.parametrize(
+    ("template", "uses_jobs", "fate"),
+    [
+        ("Read {text}", True, "stays open"),
+        ("Read {text}", False, "is cancelled. Its finished replies are used"),
+        ("Study {text}", True, "Its finished replies are paid for, but not used"),
+    ],
+)
+async def test_plan_says_what_happens_to_an_open_job(
+    world: World, template: str, uses_jobs: bool, fate: str
+) -> None:
+    await world.leave(await world.batch(table(4), read()))
+    batch = await world.batch(table(4), read(CLAUDE, template), provider_jobs=uses_jobs)
+    [job] = world.server.jobs.running
+    [line] = (line for line in (await batch.plan()).jobs if job.id in line)
+    assert fate in line
