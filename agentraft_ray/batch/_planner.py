@@ -61,6 +61,7 @@ _ORDINARY_TURNOVER = 10  # This many deleted and new ids suggest no change of th
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
+_OPEN_JOBS = "An open job whose prompt or model has changed will be cancelled, and not used. "
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
 
@@ -756,10 +757,12 @@ def mixing(head: Head, version: str, *, superseded: int = 0) -> dict[Risk, str]:
     stale = mixed_rows(head, version) - superseded
     if stale <= 0 or has_same_work(head.mixed_version, version):
         return {}
+    has_jobs = any(job.is_open for job in head.jobs.values())
     return {
         "mixed_versions": (
-            f"{stale:,} rows belong to another version of the pipeline or its prompts. Run them "
-            "again with retry(stale=True) (batch retry --stale)"
+            f"{stale:,} rows belong to another version of the pipeline or its prompts. "
+            f"{_OPEN_JOBS if has_jobs else ''}Run them again with retry(stale=True) "
+            "(batch retry --stale)"
         )
     }
 

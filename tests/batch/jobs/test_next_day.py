@@ -70,6 +70,7 @@ async def test_changed_prompt_cancels_and_books_the_open_job(world: World) -> No
     await world.leave(await world.batch(table(8), read()))
     await world.server.jobs.answer(3)
     batch = await world.batch(table(8), read(CLAUDE, "Study {text}"))
+    assert "An open job" in (await batch.plan()).stops["mixed_versions"]
     status = await batch.run(allow="mixed_versions")
     assert [job.state for job in world.server.jobs.submitted] == ["cancelled", "completed"]
     assert sum(request.user.startswith("Study") for request in world.server.requests) == 7
