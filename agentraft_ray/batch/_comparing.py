@@ -11,11 +11,12 @@ import msgspec
 from msgspec import msgpack
 
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._util.intervals import paired_change, sign_test
+from agentraft_ray._util.intervals import Estimate, paired_change, sign_test
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._answers import differing_fields
+from agentraft_ray.batch._audit_ranks import AuditRanks
 from agentraft_ray.batch._comparison import (
     RISK,
     Basis,
@@ -29,7 +30,7 @@ from agentraft_ray.batch._right_answers import effects_of
 from agentraft_ray.batch._spooled import Spooled
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
-from agentraft_ray.checkpoint._batches.table import AUDIT_SAMPLE, BatchTable, Grade, Head
+from agentraft_ray.checkpoint._batches.table import BatchTable, Grade, Head
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
@@ -37,7 +38,6 @@ from agentraft_ray.taxonomy import CostView
 
 __all__ = [
     "DifferenceDraw",
-    "audit_ranks",
     "check_shapes",
     "compare_batches",
     "draw_field",
@@ -68,11 +68,6 @@ class DifferenceDraw(msgspec.Struct):
         return digest_of_parts(self.seed.encode(), key.encode())
 
 
-class _AuditOrder(msgspec.Struct):
-    order: list[int] = []
-    size: int = 0
-
-
 def draw_field(reader: PairReader) -> str:
     """Return the field of the new batch that holds the draw for the present pair of versions."""
     parts = reader.old.name, reader.old_head.uid, reader.old_head.version, reader.new_head.version
@@ -84,13 +79,6 @@ async def read_draw(reader: PairReader) -> DifferenceDraw | None:
     name = draw_field(reader)
     data = (await reader.new.read([name]))[1].get(name)
     return msgpack.decode(data, type=DifferenceDraw) if data else None
-
-
-async def audit_ranks(table: BatchTable) -> dict[int, int]:
-    """Return the place of each row in the random sample of a batch's audit, by position."""
-    data = (await table.read([AUDIT_SAMPLE]))[1].get(AUDIT_SAMPLE)
-    sample = msgpack.decode(data, type=_AuditOrder) if data else _AuditOrder()
-    return {position: rank for rank, position in enumerate(sample.order[: sample.size])}
 
 
 def is_graded(grades: Sequence[Grade]) -> bool:
@@ -136,7 +124,7 @@ async def compare_batches(
         )
     reader = await PairReader.open(client, old, new, compiled)
     check_shapes(await last_shape(reader.old), await last_shape(reader.new))
-    tally = _Tally(reader, await audit_ranks(reader.old), await audit_ranks(reader.new))
+    tally = _Tally(reader, await AuditRanks.read(reader.old), await AuditRanks.read(reader.new))
     async for pairs in reader.chunks():
         await tally.add(pairs)
     return await tally.comparison()
@@ -158,13 +146,18 @@ class _Differing(NamedTuple):
 
 
 class _Evidence(NamedTuple):
-    """The labelled prefix of a random order of the `differing` rows among `rows` rows."""
+    """The labelled prefix of a random order of the `differing` rows among `rows` rows.
+
+    It says nothing about `outside` further compared rows, of which `unknown` differ.
+    """
 
     basis: Basis | None
     counted: Sequence[_Differing]
     unlabelled: int
     differing: int
     rows: int
+    outside: int = 0
+    unknown: int = 0
 
     def changes(self, grade: Grade) -> tuple[int, int]:
         """Return the numbers of rows in which only the new or only the old side has a grade."""
@@ -214,10 +207,11 @@ class _Totals:
 class _Tally:
     """The running counts of a comparison. The contents of the rows that differ go to a file."""
 
-    def __init__(self, reader: PairReader, old_ranks: dict[int, int], new_ranks: dict[int, int]):
+    def __init__(self, reader: PairReader, old_audit: AuditRanks, new_audit: AuditRanks):
         self._reader = reader
-        self._ranks = old_ranks, new_ranks
+        self._audits = old_audit, new_audit
         self._audited = [0, 0]  # The number of common rows in each batch's audit.
+        self._outside = [0, 0]  # The number of those that it does not cover.
         self._old = _Totals()
         self._new = _Totals()
         self._rows = 0
@@ -235,8 +229,10 @@ class _Tally:
             self._rows += 1
             self._old.add(pair.old)
             self._new.add(pair.new)
-            self._audited[0] += pair.old.entry.position in self._ranks[0]
-            self._audited[1] += pair.new.entry.position in self._ranks[1]
+            for side, audit in enumerate(self._audits):
+                position = pair[side].entry.position
+                self._audited[side] += position in audit.ranks
+                self._outside[side] += not audit.covers(position)
             if pair.differs:
                 differing.append(pair)
             else:
@@ -292,11 +288,26 @@ class _Tally:
             order = sorted(rows, key=lambda row: draw.rank(row.key))[: draw.size]
             return _prefix("draw", order, len(rows), self._rows)
         found = [_Evidence(None, [], 0, len(rows), self._rows)]
-        for side, ranks in enumerate(self._ranks):
+        for side, audit in enumerate(self._audits):
+            ranks = audit.ranks
             ranked = {ranks[at]: row for row in rows if (at := row[:2][side]) in ranks}
             order = [ranked[rank] for rank in sorted(ranked)]
-            found.append(_prefix("audit", order, len(order), self._audited[side]))
+            evidence = _prefix("audit", order, len(order), self._audited[side])
+            unknown = sum(not audit.covers(row[:2][side]) for row in rows)
+            found.append(evidence._replace(outside=self._outside[side], unknown=unknown))
         return max(found, key=lambda evidence: len(evidence.counted))
+
+    def _change(self, evidence: _Evidence, grade: Grade) -> Estimate:
+        """Return the change of a grade's share, which each unknown row may move either way."""
+        sizes = len(evidence.counted), evidence.differing, evidence.rows
+        change = paired_change(*evidence.changes(grade), *sizes)
+        total = self._rows + self._reader.unknown
+        if not total:
+            return change
+        known = (self._rows - evidence.outside) / total
+        margin = (evidence.unknown + self._reader.unknown) / total
+        value = None if change.value is None else change.value * known
+        return Estimate(value, change.low * known - margin, change.high * known + margin)
 
     def _check(self) -> None:
         reader = self._reader
@@ -316,7 +327,6 @@ class _Tally:
         draw = await read_draw(reader)
         evidence = self._evidence(draw)
         draw = draw if evidence.basis == "draw" else None
-        sizes = len(evidence.counted), evidence.differing, evidence.rows
         gained = sum(row.old == "no_result" for row in self._differing)
         lost = sum(row.new == "no_result" for row in self._differing)
         origin = reader.new_head.origin
@@ -330,14 +340,15 @@ class _Tally:
             repaired=tuple(self._ids["repaired"]),
             broken=tuple(self._ids["broken"]),
             skipped=dict(Counter(origin.skipped if origin else {}) | reader.skipped),
+            unknown=evidence.unknown + reader.unknown,
             unfinished=reader.unfinished,
             pause=reader.new_head.pause_reason() if reader.unfinished else "",
             basis=evidence.basis,
             labels=len(evidence.counted),
             unlabelled=evidence.unlabelled,
             draws=draw.number if draw else 0,
-            right_change=paired_change(*evidence.changes("right"), *sizes),
-            wrong_change=paired_change(*evidence.changes("wrong"), *sizes),
+            right_change=self._change(evidence, "right"),
+            wrong_change=self._change(evidence, "wrong"),
             p_value=sign_test(*evidence.changes("right")),
             ships_fewer=lost > gained and sign_test(gained, lost) < RISK,
             optimism=await reason_for_optimism(reader, positions, draw_field(reader)),

@@ -146,6 +146,9 @@ class BatchComparison:
         repaired: The ids of all rows that are known to be right only on the new side.
         broken: The ids of all rows that are known to be right only on the old side.
         skipped: The number of rows that were not compared, by reason.
+        unknown: The number of rows that no label can stand for, so that each widens the intervals:
+            skipped rows for which only one side has an outcome, and, with the basis "audit", rows
+            that differ and were not there when the audit was drawn.
         unfinished: The number of common rows that have not ended. They prevent a verdict.
         pause: The reason why the new batch has paused before these rows, or "".
         basis: The random draw: "all" rows that differ, if a table answers all of them, a "draw" of
@@ -169,6 +172,7 @@ class BatchComparison:
     repaired: tuple[str, ...] = field(repr=False)
     broken: tuple[str, ...] = field(repr=False)
     skipped: dict[str, int]
+    unknown: int
     unfinished: int
     pause: str
     basis: Basis | None
@@ -190,6 +194,8 @@ class BatchComparison:
         worse if it ships significantly fewer wrong outputs.
         """
         if self.unfinished or self.p_value >= RISK:
+            return "undecided"
+        if self.unknown and self.right_change.low <= 0 <= self.right_change.high:
             return "undecided"
         if (self.right_change.value or 0) > 0:
             return "undecided" if self.ships_fewer or self.wrong_change.low > 0 else "better"
@@ -284,6 +290,11 @@ class BatchComparison:
             yield f"{self.unfinished:,} rows have not ended. {self.pause}".rstrip()
         for reason, count in self.skipped.items():
             yield f"Skipped {count:,} rows {reason}."
+        if self.unknown:
+            yield (
+                f"{self.unknown:,} rows may be gains or losses, and widen the intervals. They have "
+                "an outcome on one side only, or have run after the audit was drawn."
+            )
         for side in (self.old, self.new):
             if len(side.versions) > 1:
                 yield f"The rows of {side.name} are from {len(side.versions)} versions."

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import logging
 import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -21,10 +22,13 @@ from agentraft_ray._protocol.records import CallRecorded, ExperimentScope, Recei
 from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_experiment
 from agentraft_ray._worker.journal.experiments import unconfirmed_tool
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
-from agentraft_ray.batch._comparing import audit_ranks, check_shapes, last_shape
+from agentraft_ray.batch._audit_ranks import AuditRanks
+from agentraft_ray.batch._comparing import check_shapes, last_shape
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._layout import Layout
+from agentraft_ray.batch._own_outputs import own_output
+from agentraft_ray.batch._pairs import NO_OUTCOME
 from agentraft_ray.batch._renames import keyed_chunks
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint._batches.table import (
@@ -53,6 +57,8 @@ Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _Drive = Callable[[BatchTable, AsyncIterator[list[InputRow]]], Awaitable[BatchStatus]]
+
+_log = logging.getLogger("agentraft_ray")
 
 _MAX_ROUNDS = 100  # The number of consecutive approvals in one row.
 _INSPECTED_ROWS = 20  # The number of the batch's runs whose tools are confirmed beforehand.
@@ -151,12 +157,21 @@ class BatchExperiment:
         if not (rows or size):
             reasons = ", ".join(f"{count:,} {reason}" for reason, count in skipped.items())
             raise InvalidConfig(
-                f"An experiment needs rows of another version, but batch {self.batch.name!r} has "
-                f"none ({reasons or 'no row has ended'}). Edit the pipeline, or run the batch."
+                f"An experiment needs finished rows of another version, but batch "
+                f"{self.batch.name!r} has none ({reasons or 'no row has ended'}). Finish some "
+                "rows, or edit the pipeline. If an edit is not noticed, set a new Step(version=)."
             )
         self._confirm(await self._known_tools(rows))
         if is_new:
             await self._create(table, head)
+        elif (await table.head()).ended:
+            _log.warning(
+                "The experiment %s has already tried this version, and keeps its results. If you "
+                "have changed a limit, a data file, a variable or a notebook's other functions, "
+                "set a new Step(version=), or first run `agentraft batch delete %s`.",
+                table.name,
+                table.name,
+            )
 
         def configure(own: Head) -> None:
             assert own.origin is not None
@@ -198,13 +213,14 @@ class BatchExperiment:
         skipped = Counter[str]()
         if count <= 0:
             return [], skipped
-        ranks = await audit_ranks(self.batch)
+        audit = await AuditRanks.read(self.batch)
         seed = table.name.encode()
 
-        def rank(entry: Entry) -> tuple[int, bytes]:
-            return ranks.get(entry.position, len(ranks)), digest_of_parts(seed, entry.key.encode())
+        def rank(entry: Entry) -> float:
+            chance = int.from_bytes(digest_of_parts(seed, entry.key.encode())[:6]) / 2**48
+            return audit.place(entry.position, chance)
 
-        drawn = list[tuple[tuple[int, bytes], int]]()
+        drawn = list[tuple[float, int]]()
         async for chunk in self.batch.scan(("succeeded", "waiting", "failed")):
             entries = [it for it in chunk if it.has_ended and not it.is_gone]
             taken = {} if is_new else await table.positions_of([it.key for it in entries])
@@ -220,9 +236,12 @@ class BatchExperiment:
         for start in range(0, len(positions), CHUNK_ROWS):
             entries = await self.batch.entries(positions[start : start + CHUNK_ROWS])
             tasks = await self._client.logs.tasks([*map(self.batch.run_id, entries)])
-            rows += [it for it in entries if self.batch.run_id(it) in tasks]
+            for entry in entries:
+                own = await own_output(self._client, self.batch, entry)
+                if own.status != "unknown" and self.batch.run_id(entry) in tasks:
+                    rows.append(entry)
         if len(rows) < len(positions):
-            skipped["whose log has expired"] = len(positions) - len(rows)
+            skipped[NO_OUTCOME] = len(positions) - len(rows)
         return rows, skipped
 
     def _reason_to_skip(self, entry: Entry, changed: set[str]) -> str:

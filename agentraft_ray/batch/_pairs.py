@@ -24,7 +24,9 @@ from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, He
 from agentraft_ray.client import Client
 from agentraft_ray.errors import FileUnavailable
 
-__all__ = ["Pair", "PairReader", "Side"]
+__all__ = ["NO_OUTCOME", "Pair", "PairReader", "Side"]
+
+NO_OUTCOME = "that wait before their last step, or whose log has expired"
 
 _CHANGED = "whose input has changed"
 _EXPIRED = "whose log has expired"
@@ -76,6 +78,8 @@ class PairReader:
 
     Attributes:
         skipped: The number of common rows that cannot be compared, by reason.
+        unknown: The number of those that lack an outcome on one side only, which may be the fault
+            of that version.
         unfinished: The number of common rows that have yet to end in either batch.
     """
 
@@ -86,6 +90,7 @@ class PairReader:
     new_head: Head
     grader: Grader
     skipped: Counter[str] = field(default_factory=Counter)
+    unknown: int = 0
     unfinished: int = 0
 
     @classmethod
@@ -102,6 +107,7 @@ class PairReader:
     async def chunks(self) -> AsyncIterator[list[Pair]]:
         """Yield the comparable rows, in the order of the smaller batch."""
         self.skipped.clear()
+        self.unknown = 0
         self.unfinished = 0
         is_old_smaller = self.old_head.size < self.new_head.size
         async for entries in (self.old if is_old_smaller else self.new).scan():
@@ -139,12 +145,14 @@ class PairReader:
         for (old, new), problem in zip(matched, reasons, strict=True):
             if reason := problem or self._reason_to_skip(old, new):
                 self.skipped[reason] += 1
+                self.unknown += not problem and _is_stopped(old) != _is_stopped(new)
             elif not (old.has_ended and new.has_ended):
                 self.unfinished += 1
             else:
                 pair = Pair(await self._side(self.old, old), await self._side(self.new, new))
                 if "unknown" in (pair.old.own.status, pair.new.own.status):
-                    self.skipped["that wait before their last step, or whose log has expired"] += 1
+                    self.skipped[NO_OUTCOME] += 1
+                    self.unknown += pair.old.own.status != pair.new.own.status
                 else:
                     pairs.append(pair)
         await asyncio.sleep(0)
@@ -205,6 +213,10 @@ class PairReader:
 
 def _is_present(entry: Entry) -> bool:
     return entry.id is not None and not (entry.is_gone or entry.is_invalid)
+
+
+def _is_stopped(entry: Entry) -> bool:
+    return entry.status == "cancelled" or bool(stop_in(entry.reason))
 
 
 def _problem(old: TaskRecord | None, new: TaskRecord | None) -> str:

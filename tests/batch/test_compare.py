@@ -137,6 +137,23 @@ async def test_version_that_ships_more_wrong_rows_is_never_better() -> None:
     assert not found.excludes_loss(20)
 
 
+@pytest.mark.slow
+async def test_rows_that_one_side_has_cancelled_may_be_losses() -> None:
+    desk = Desk(30, has_answers=True)
+    batch = await desk.run(desk.version("a", wrong=range(10)), "old")
+
+    def sort(ctx: StepContext) -> str:
+        number = ctx.task.inputs["id"]
+        return team(number, number >= 10 and ctx.voter == "flash")
+
+    step = Step("sort", sort, vote=Vote(["mini", "flash"]))
+    await (await desk.run(wrap(step, store=desk.store), "new")).cancel(status="waiting")
+    found = await batch.compare("new")
+    assert (found.verdict, found.excludes_loss(30), found.unknown) == ("undecided", False, 20)
+    assert "20 rows may" in str(found)
+    assert (await AsyncBatch(batch._client, "new").compare(batch)).verdict == "undecided"
+
+
 async def test_audited_row_that_was_marked_wrong_needs_a_label_only_if_it_differs() -> None:
     desk, batch, audit = await two_batches(4, {0, 1, 2}, {0})
     await (sample := Audit(desk.version("a"), "old")).draw()

@@ -203,6 +203,59 @@ async def test_sample_starts_with_the_audit_and_grows_without_paying_twice() -> 
     assert "(optimistic)" in str(again)
 
 
+@pytest.mark.slow
+async def test_audit_says_nothing_about_rows_that_came_later() -> None:
+    desk = Desk(120)
+    old = desk.version("a", wrong=range(10))
+    await old.batch(desk.rows[:20], name="week", **desk.settings).aio.run()
+    await enter_teams(Audit(old, "week"))
+    await desk.run(old)
+    batch = desk.batch(desk.version("b", wrong=range(20, 120)))
+    assert len((await batch.experiment(sample=20)).repaired) < 10
+    found = await batch.experiment(sample=120)
+    assert (found.basis, found.unknown, found.verdict) == ("audit", 100, "undecided")
+    assert found.right_change.low < -0.75 < found.right_change.high
+    assert not found.excludes_loss(50)
+    await (audit := ComparisonAudit(old, "week", found.new.name)).draw(30)
+    await choose_teams(audit)
+    assert ((found := await audit.comparison()).unknown, found.right_change.value < 0) == (0, True)
+
+
+@pytest.mark.slow
+async def test_audit_of_a_random_pilot_holds_for_the_rest_of_its_input() -> None:
+    desk = Desk(40)
+    await desk.batch(old := desk.version("a", wrong=range(40))).run(sample=10)
+    await enter_teams(Audit(old, "week"))
+    await desk.run(old)
+    batch = desk.batch(desk.version("b"))
+    assert (await batch.experiment(sample=10)).labels == 10
+    found = await batch.experiment(sample=40)
+    assert (found.basis, found.unknown, found.verdict) == ("audit", 0, "better")
+
+
+async def test_rows_that_cannot_be_compared_are_not_paid_for() -> None:
+    shop = Payouts(2)
+    batch = await shop.run(shop.version("a"))
+    with pytest.raises(InvalidConfig, match="2 that wait before their last step"):
+        await shop.batch(shop.version("b")).experiment()
+    assert await batch.experiments() == []
+
+
+async def test_repeated_experiment_says_so_and_is_the_latest(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    desk = Desk(1)
+    batch = await desk.run(desk.version("a"))
+    first = (await desk.batch(desk.version("b")).experiment()).new.name
+    second = (await desk.batch(desk.version("c")).experiment()).new.name
+    assert "keeps" not in caplog.text
+    await desk.batch(desk.version("b", wrong={0})).experiment()  # This edit cannot be detected.
+    assert f"batch delete {first}" in caplog.text
+    assert [it.name for it in await batch.experiments()] == [first, second]
+    await AsyncBatch(batch._client, first).delete()
+    assert (await desk.batch(desk.version("b", wrong={0})).experiment()).differing == 1
+
+
 async def test_experiment_inherits_no_decision_note_or_sample() -> None:
     desk = Desk(2)
     vote = Vote(["mini", "flash"])
