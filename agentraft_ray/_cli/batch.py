@@ -798,6 +798,8 @@ def rows_command(
         printer.note(f"For the next rows, add --start {rows[-1].position + 1}")
     elif missing := set(filters.get("ids") or ()) - {row.id for row in rows}:
         printer.note(f"No matching row has the id {', '.join(sorted(map(repr, missing)))}.")
+    elif not rows and filters.get("wrong"):
+        printer.note("No row is known to be wrong. Rows without an answer or label are not graded.")
     return OK
 
 

@@ -7,7 +7,7 @@ when it is forked or retried. See decision record 0125.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Literal
 
 import msgspec
@@ -136,6 +136,15 @@ class Decisions(msgspec.Struct, gc=False):
                 return None if is_same and decision.kind == "accept" else decision
         return None
 
+    def _newest_first(self, step: int) -> Iterator[HumanDecision]:
+        """Yield a step's decisions, without a confirmation that would hide an approval."""
+        known = self.of(step)
+        for at, decision in reversed([*enumerate(known)]):
+            output = decision.output.digest
+            is_approved = at and known[at - 1].accepts(output) and known[at - 1].is_bulk
+            if not (is_approved and decision.confirms(output)):
+                yield decision
+
     def covering(
         self,
         step: int,
@@ -149,7 +158,7 @@ class Decisions(msgspec.Struct, gc=False):
         `effects` is the step's `RunState.effects_digest`. See `outcome` for the other arguments.
         """
         rejected = set[bytes]()
-        for decision in reversed(self.of(step)):
+        for decision in self._newest_first(step):
             decided = decision.output.digest
             if decision.kind == "reject":
                 rejected |= {decided, keys[decided].key or decided}
@@ -174,7 +183,7 @@ class Decisions(msgspec.Struct, gc=False):
         """
         new = keys[output]
         rejected = set[bytes]()
-        for decision in reversed(self.of(step)):
+        for decision in self._newest_first(step):
             decided = decision.output.digest
             old = keys[decided]
             agrees = decided == output or (new.key is not None and new.key == old.key)

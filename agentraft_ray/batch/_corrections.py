@@ -126,10 +126,10 @@ async def _decisions_of_label(
 
 
 def _may_confirm(state: RunState, label: HumanDecision) -> bool:
-    """Return False if a confirmation would hide an approval, or contradict a later output."""
+    """Return False if a confirmation would repeat a review, or contradict a later output."""
     step = label.step
     others = [it for it in state.decisions.of(step) if it.id != label.id]
-    if others and (others[-1].kind, others[-1].output.digest) == ("accept", label.output.digest):
+    if others and others[-1].accepts(label.output.digest) and not others[-1].is_bulk:
         return False
     if not state.has_commit(step):
         return True

@@ -136,12 +136,23 @@ class BatchExperiment:
     async def _changed_keys(self, reader: RowReader | None) -> set[str]:
         """Return the keys of the rows that have other content in the present input."""
         changed = set[str]()
+        answers = 0
         if reader is not None:
             async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
-                contents = {row.key: row.content for row in rows}
-                positions = await self.batch.positions_of([*contents])
-                entries = await self.batch.entries([*positions.values()])
-                changed.update(it.key for it in entries if it.content != contents[it.key])
+                given = {row.key: row for row in rows}
+                positions = await self.batch.positions_of([*given])
+                for entry in await self.batch.entries([*positions.values()]):
+                    if entry.content != given[entry.key].content:
+                        changed.add(entry.key)
+                    else:
+                        answers += given[entry.key].answer not in (None, entry.answer)
+        if answers:
+            _log.warning(
+                "Batch %s: The input has %d new or edited answers, which an experiment ignores. "
+                "To use them, first run the batch with this input and its present version.",
+                self.batch.name,
+                answers,
+            )
         return changed
 
     async def _open(self, changed: set[str]) -> BatchTable:

@@ -206,8 +206,12 @@ class RunDecisions:
 
     @property
     def is_reviewed(self) -> bool:
-        """True if the run has yet to apply a reviewer's decision."""
-        return self._is_pending(ReviewCommand)
+        """True if the run has yet to apply a reviewer's decision, other than a bulk approval."""
+        return any(
+            isinstance(item, ReviewCommand) and not (isinstance(item, Approve) and item.is_bulk)
+            for item in self._pending
+            if item.id not in self.state.commands
+        )
 
     def _is_pending(self, kind: type[BaseCommand]) -> bool:
         return any(

@@ -142,7 +142,7 @@ _NamedPair = Annotated[_Pair, Depends(_pair)]
 
 @comparison_router.get("/experiments", response_model=list[BatchStatus])
 async def list_experiments(name: BatchName, services: Serving, _: Reader) -> list[BatchStatus]:
-    """Return the counters of a batch's experiments, newest first."""
+    """Return the counters of a batch's experiments, the latest to run first."""
     return await AsyncBatch(services.client, name).experiments()
 
 

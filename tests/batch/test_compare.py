@@ -12,7 +12,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit, ComparisonAudit
 from tests.batch.versions import Desk, choose_teams, enter_teams, team
 
@@ -193,6 +193,34 @@ async def test_row_that_waits_to_protect_a_value_counts_as_shipped() -> None:
     assert (await desk.batch(desk.version("c", {1}), "new").retry(stale=True)).waiting == 1
     found = await audit.comparison()
     assert (found.new.shipped, found.broken, found.basis) == (3, ("1",), "audit")
+
+
+@pytest.mark.parametrize(
+    "order", ["approve run confirm", "approve refused run confirm", "confirm approve"]
+)
+async def test_bulk_approval_never_replaces_a_confirmed_value(order: str) -> None:
+    desk = Desk(2)
+    batch = await desk.run(old := desk.version("a", needs_approval=True))
+
+    async def confirm() -> None:
+        await (audit := Audit(old, "week")).draw()
+        for row in await batch.rows():
+            await audit.label(row.run_id, "right")
+
+    async def refused() -> None:
+        with pytest.raises(WaitEnded, match="unapplied decision"):
+            await confirm()
+
+    actions = {"approve": batch.accept, "run": batch.run, "confirm": confirm, "refused": refused}
+    for action in [*order.split(), "run"]:
+        await actions[action]()
+    for name, wrong in (("b", ()), ("c", {1})):
+        batch = desk.batch(desk.version(name, wrong, needs_approval=True))
+        status = await batch.retry(stale=True)
+        assert status.waiting == len(wrong)  # The approval of an equal output still holds.
+    assert await batch.accept() == 0
+    await batch.run()
+    assert [row.output for row in await batch.rows()] == [team(0), team(1)]
 
 
 async def test_both_texts_may_be_right_and_an_output_that_has_not_shipped_is_no_choice() -> None:

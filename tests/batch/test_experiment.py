@@ -218,7 +218,8 @@ async def test_audit_says_nothing_about_rows_that_came_later() -> None:
     assert not found.excludes_loss(50)
     await (audit := ComparisonAudit(old, "week", found.new.name)).draw(30)
     await choose_teams(audit)
-    assert ((found := await audit.comparison()).unknown, found.right_change.value < 0) == (0, True)
+    found = await audit.comparison()
+    assert (found.unknown, found.right_change.value < 0) == (0, True)
 
 
 @pytest.mark.slow
@@ -254,6 +255,18 @@ async def test_repeated_experiment_says_so_and_is_the_latest(
     assert [it.name for it in await batch.experiments()] == [first, second]
     await AsyncBatch(batch._client, first).delete()
     assert (await desk.batch(desk.version("b", wrong={0})).experiment()).differing == 1
+
+
+async def test_answers_that_the_batch_has_not_read_are_not_ignored_silently(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    desk = Desk(2, has_answers=True)
+    await desk.run(desk.version("a"))
+    await desk.batch(desk.version("b")).experiment()
+    assert "answers" not in caplog.text
+    desk.rows[0]["gold"] = "loans"
+    await desk.batch(desk.version("c")).experiment()
+    assert "1 new or edited answers" in caplog.text
 
 
 async def test_experiment_inherits_no_decision_note_or_sample() -> None:

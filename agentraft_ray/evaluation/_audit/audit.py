@@ -366,7 +366,8 @@ class Audit:
         if unknown := given.keys() - {entry.id for entry in found}:
             raise InvalidConfig(
                 f"The ids of answers must be rows of batch {self._table.name!r}, got "
-                f"{min(map(str, unknown))!r:.100}."
+                f"{min(map(str, unknown))!r:.100}. If the batch has run only a sample, pass only "
+                "its rows, or put the answers in the input's answer_column (--answer-column)."
             )
 
         grader = Grader.of_pipeline(self._client, self._table, self._grader.compiled)
