@@ -251,7 +251,7 @@ async def test_repeated_experiment_says_so_and_is_the_latest(
     second = (await desk.batch(desk.version("c")).experiment()).new.name
     assert "keeps" not in caplog.text
     await desk.batch(desk.version("b", wrong={0})).experiment()  # This edit cannot be detected.
-    assert f"batch delete {first}" in caplog.text
+    assert f"{first} has already tried" in caplog.text
     assert [it.name for it in await batch.experiments()] == [first, second]
     await AsyncBatch(batch._client, first).delete()
     assert (await desk.batch(desk.version("b", wrong={0})).experiment()).differing == 1
