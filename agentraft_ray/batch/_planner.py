@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -31,7 +31,7 @@ from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
-from agentraft_ray.batch._revisions import claimed, compared, left, placed, queued
+from agentraft_ray.batch._revisions import claimed, compared, left, may_store_task, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import RowEdit, Spool
@@ -57,12 +57,16 @@ __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with
 
 _MAX_LISTED_IDS = 10
 _MAX_READS = 32
+# The inputs of starting rows that are copied, so that a few new rows need no second reading.
+_MAX_COPIED_BYTES = 4 * 1024 * 1024
 _ORDINARY_TURNOVER = 10  # This many deleted and new ids suggest no change of the ids.
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
 _OPEN_JOBS = "An open job whose prompt or model has changed will be cancelled, and not used. "
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
+
+Reopen = Callable[[], Awaitable[RowReader]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +120,8 @@ class Planner:
         self._has_reference = False
         self._unreadable = ""
         self._stream: RowReader | None = None
+        self._reopen: Reopen | None = None
+        self._copied_bytes = 0
         self._skipped: tuple[str, ...] = ()
         self._keys = 0
         self._counting = partial(counting, is_enabled=request.shows_progress)
@@ -143,12 +149,16 @@ class Planner:
         self._stream = reader
         self._skipped = reader.skipped
 
-    async def read(self, reader: RowReader, *, is_reference: bool = False) -> None:
+    async def read(
+        self, reader: RowReader, *, is_reference: bool = False, reopen: Reopen | None = None
+    ) -> None:
         """Read the whole input, unless the batch is known to have exactly its rows.
 
         A reference is a file that the user has not passed this time. It may have been reused for
-        other data, so it can stop the plan but changes no row.
+        other data, so it can stop the plan but changes no row. With `reopen`, the rows that start
+        are read again instead of being copied.
         """
+        self._reopen = reopen
         self._skipped = () if is_reference else reader.skipped
         self._is_unchanged = await self._has_rows_of(reader)
         if not self._is_unchanged:
@@ -225,6 +235,7 @@ class Planner:
                 await check_ids(self._table, rows[0])
             is_first = False
             positions = await self._table.positions_of([row.key for row in rows])
+            settled = await self._settled_among(rows, positions)
             for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
@@ -239,10 +250,45 @@ class Planner:
                 self._has_documents |= row.is_document and not is_reference
                 if position is not None or adds or row.is_document:
                     starts = adds and position is None
-                    self._spool.add_row(replace(row, rank=rank), position, starts=starts)
+                    self._add_row(replace(row, rank=rank), position, settled, starts=starts)
             advance(len(rows))
         self._has_input = not is_reference
         self._has_reference = is_reference
+
+    async def _settled_among(
+        self, rows: Sequence[InputRow], positions: dict[str, int]
+    ) -> dict[int, Entry]:
+        """Return the rows of the batch that can be compared without a task, by position.
+
+        If such a row changes meanwhile, it is held like an invalid row until the next plan.
+        """
+        by_key = {row.key: row for row in rows}
+        entries = await self._table.entries([*positions.values()])
+        expired = await self._expired_among(entries)
+        return {
+            entry.position: entry
+            for entry in entries
+            if entry.position not in expired and not may_store_task(entry, by_key[entry.key])
+        }
+
+    def _add_row(
+        self, row: InputRow, position: int | None, settled: dict[int, Entry], *, starts: bool
+    ) -> None:
+        """Spool a row, with its task only if no log and no second reading can supply that."""
+        is_deferred = False
+        if position in settled and settled[position].log_index:
+            row = replace(row, task=None)
+        elif position is None or position in settled:
+            is_deferred = self._defers(row)
+        self._spool.add_row(row, position, starts=starts, is_deferred=is_deferred)
+
+    def _defers(self, row: InputRow) -> bool:
+        # A second reading would hash a row's files again, and their task is small.
+        if self._reopen is None or (row.task and row.task.locations):
+            return False
+        if row.task is not None:
+            self._copied_bytes += len(row.task.goal) + len(row.task.inputs)
+        return self._copied_bytes > _MAX_COPIED_BYTES
 
     def note_unreadable(self, error: Exception) -> None:
         """Note that the reference cannot be read, so that any row may have changed."""
@@ -317,7 +363,7 @@ class Planner:
         if self._allows("changed_input"):
             return {}
         return await self._turnover.plan_stops(
-            self._risks["added"], self._spool.starting(), is_partial=self._allows("partial_input")
+            self._risks["added"], self._starting(), is_partial=self._allows("partial_input")
         )
 
     async def _find_renames(self) -> None:
@@ -372,7 +418,7 @@ class Planner:
             self._spool.add_edit(RowEdit(old.position, old.status, old.generation, is_selected))
         is_missing = self._has_input and row is None
         is_startable = not new.has_run and (
-            new.status == "pending" or (new.status == "failed" and bool(row and row.task))
+            new.status == "pending" or (new.status == "failed" and bool(row and not row.cause))
         )
         if self._has_input and row and not new.log_index and (is_selected or selection is None):
             self._spool.start(old.position, old.key if is_startable else None)
@@ -642,9 +688,34 @@ class Planner:
                 yield rows
             await self._note_digest(self._stream, lambda _: None)  # The run shows its progress.
         await self._store_digest()
+        async for rows in self._starting():
+            yield rows
+
+    async def _starting(self) -> AsyncIterator[list[InputRow]]:
+        """Yield the planned rows with their tasks, or raise InvalidConfig if any has changed."""
         for rows in self._spool.starting():
             yield rows
             await asyncio.sleep(0)  # An in-memory store never yields.
+        missing = self._spool.count_deferred()
+        if not missing or self._reopen is None:
+            return
+        async for rows in keyed_chunks(await self._reopen(), self._table, self._head):
+            found = [
+                replace(planned, task=row.task)
+                for row in rows
+                if (planned := self._spool.deferred(row.key))
+                and (planned.content, planned.cause) == (row.content, row.cause)
+            ]
+            if found:
+                yield found
+            missing -= len(found)
+            if not missing:
+                return
+        raise InvalidConfig(
+            f"The input of batch {self._table.name!r} must stay the same while it runs, but "
+            f"{missing:,} rows have changed or left since the plan. They have not started. Run "
+            "the batch again."
+        )
 
 
 async def corrections(

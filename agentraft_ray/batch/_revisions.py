@@ -17,6 +17,7 @@ __all__ = [
     "compared",
     "is_held",
     "left",
+    "may_store_task",
     "placed",
     "queued",
     "registered",
@@ -126,6 +127,12 @@ def _returned(entry: Entry) -> Entry:
     is_interrupted = entry.status == "failed" and entry.left_as not in (None, "failed")
     entry = _restored(replace(entry, is_gone=False))
     return replace(entry, status="pending", redo=Redo(origin="return")) if is_interrupted else entry
+
+
+def may_store_task(entry: Entry, row: InputRow) -> bool:
+    """Return False if `compared` has the same result without the row's task."""
+    has_files = bool(entry.locations or (row.task and row.task.locations))
+    return entry.content != row.content or has_files or bool(entry.dropped or entry.moved)
 
 
 def _needs_task(entry: Entry, task: TaskRecord) -> bool:

@@ -42,6 +42,7 @@ __all__ = [
     "index_columns",
     "is_arrow_table",
     "is_frame",
+    "is_repeatable",
     "open_source",
 ]
 
@@ -153,6 +154,11 @@ def _polars_stream(frame: Any) -> Any:
 def _is_instance(value: object, module: str, name: str) -> bool:
     # Another thread may still be importing the module.
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def is_repeatable(source: object) -> bool:
+    """Return True if a source can be read again without repeating a query or a computation."""
+    return isinstance(source, os.PathLike | Sequence) or is_frame(source) or is_arrow_table(source)
 
 
 def is_frame(source: object) -> bool:

@@ -1,4 +1,4 @@
-"""The temporary file in which a plan keeps its input and its edits."""
+"""The temporary file in which a plan keeps its input and its edits. See decision 0178."""
 
 from __future__ import annotations
 
@@ -46,19 +46,27 @@ class Spool:
         self._db = sqlite3.connect("")
         self._db.executescript(
             "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, unstarted_key TEXT, "
-            "data BLOB, arrival BLOB, size INTEGER);"
+            "data BLOB, arrival BLOB, size INTEGER, deferred_key TEXT);"
+            "CREATE INDEX deferred ON input (deferred_key) WHERE deferred_key IS NOT NULL;"
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
             "CREATE TABLE missing (position INTEGER, content BLOB);"
             "CREATE TABLE renames (data BLOB);"
             "CREATE TABLE edits (position INTEGER, status TEXT, generation INTEGER, is_selected);"
         )
 
-    def add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
-        """Append a row. A row without a position is new."""
+    def add_row(
+        self, row: InputRow, position: int | None, *, starts: bool, is_deferred: bool = False
+    ) -> None:
+        """Append a row. A row without a position is new. A deferred row loses its task."""
         arrival = row.content if row.is_document and position is None else None
         size = None if row.task is None else input_size(row.task)
-        values = position, starts, row.key if starts else None, self._sealed(row), arrival, size
-        self._db.execute("INSERT INTO input VALUES (?, ?, ?, ?, ?, ?)", values)
+        data = self._sealed(replace(row, task=None) if is_deferred else row)
+        unstarted_key = row.key if starts else None
+        deferred_key = row.key if is_deferred else None
+        self._db.execute(
+            "INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?)",
+            (position, starts, unstarted_key, data, arrival, size, deferred_key),
+        )
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
@@ -137,7 +145,7 @@ class Spool:
         return self._db.execute(update, (key,)).rowcount
 
     def unstarted(self) -> Inputs:
-        """Return the number and size of the valid `starting` rows that have not run."""
+        """Return the number and size of the valid rows that start for the first time."""
         found = self._db.execute(
             "SELECT count(size), coalesce(sum(size), 0) FROM input "
             "WHERE starts AND unstarted_key IS NOT NULL"
@@ -145,10 +153,22 @@ class Spool:
         return Inputs(*found.fetchone())
 
     def starting(self) -> Iterator[list[InputRow]]:
-        """Yield the rows that may need a first run, in chunks and in the order of the input."""
-        cursor = self._db.execute("SELECT data FROM input WHERE starts ORDER BY rowid")
+        """Yield the rows that may need a first run and are not deferred, in the input's order."""
+        cursor = self._db.execute(
+            "SELECT data FROM input WHERE starts AND deferred_key IS NULL ORDER BY rowid"
+        )
         while chunk := cursor.fetchmany(CHUNK_ROWS):
             yield list(self._rows(chunk))
+
+    def count_deferred(self) -> int:
+        """Return the number of deferred rows that may need a first run."""
+        query = "SELECT count(*) FROM input WHERE starts AND deferred_key IS NOT NULL"
+        return int(self._db.execute(query).fetchone()[0])
+
+    def deferred(self, key: str) -> InputRow | None:
+        """Return the deferred row with this key if it may need a first run, or else None."""
+        found = self._db.execute("SELECT data FROM input WHERE deferred_key = ? AND starts", (key,))
+        return next(self._rows(found), None)
 
     def add_edit(self, edit: RowEdit) -> None:
         self._db.execute("INSERT INTO edits VALUES (?, ?, ?, ?)", edit)

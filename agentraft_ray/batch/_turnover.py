@@ -148,15 +148,14 @@ class Turnover:
                 self._examples.append((entry, row.task))
 
     async def plan_stops(
-        self, added: int, new_rows: Iterable[Sequence[InputRow]], *, is_partial: bool
+        self, added: int, new_rows: AsyncIterator[list[InputRow]], *, is_partial: bool
     ) -> dict[Risk, str]:
         """Return the reason, if any, to stop a plan whose rows have all been counted."""
         replaced = 0 if is_partial and self._has_id_column else min(added, self._missing)
         if replaced and _is_most(self._changed + replaced, self._finished):
             sample = await self._sampled()
-            for rows in new_rows:
+            async for rows in new_rows:
                 sample.add_new(rows)
-                await asyncio.sleep(0)
             if is_partial:  # The rows of a daily partition are new, and replace no row.
                 replaced = min(replaced, sample.returned)
         return await self._stops(replaced, self._finished)
