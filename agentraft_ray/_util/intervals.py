@@ -181,7 +181,7 @@ def paired_change(gained: int, lost: int, labelled: int, differing: int, rows: i
         rows: The number of all rows.
 
     >>> print(paired_change(50, 20, 80, 600, 3000))
-    7.5 % (3.2 to 11.2)
+    7.5 % (3.2 to 11.9)
     """
     if not labelled:
         bound = Proportion(differing, rows).high

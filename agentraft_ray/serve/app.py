@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray.serve._comparison_routes import comparison_router
 
 with importing_extra("The HTTP server", "serve"):
     from fastapi import FastAPI, Request, Response
@@ -24,6 +23,7 @@ from agentraft_ray._settings import load_settings, settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
+from agentraft_ray.serve._comparison_routes import comparison_router
 from agentraft_ray.serve._correction_routes import correction_router
 from agentraft_ray.serve._documents import document_router
 from agentraft_ray.serve._guard import RequestGuard
