@@ -111,7 +111,7 @@ async def test_lost_worker_is_recorded_as_span_event(spans: Spans, cluster: Loca
     gate.set()
     assert (await client.result(subscriber)).success
     attempt = spans.one("invoke_agent a")
-    assert [event.name for event in attempt.events] == ["worker_lost"]
+    assert [event.name for event in attempt.events] == ["worker_lost", "gen_ai.evaluation.result"]
     assert attempt.attributes["agentraft.result"] == "committed"
     assert {span.parent.span_id for span in spans.named("execute a")} == {attempt.context.span_id}
     spans.check_one_trace()
