@@ -231,7 +231,9 @@ async def test_threshold_is_certified(vote: Vote | None) -> None:
 async def test_only_audit_labels_count() -> None:
     step = replace(STEP, needs_approval=True)
     async with audited(range(4), step, answer_column=None) as (coordinator, audit):
-        await coordinator.batch(name="rows").aio.accept(status="waiting", note="Checked")
+        batch = coordinator.batch(name="rows").aio
+        await batch.accept(status="waiting", note="Checked")
+        await batch.run()  # A label cannot protect a row whose bulk approval is unapplied.
         with pytest.raises(InvalidConfig, match="--all-voters"):
             await audit.calibrate(0.9)
         await audit.draw(coordinator)
