@@ -232,21 +232,21 @@ def test_experiment_tries_an_edited_prompt(
     lines = [f"{number},{number},{number + (number > 1)}\n" for number in range(10)]
     (project / "in.csv").write_text("".join(["right,net,gross\n", *lines]))
     (project / "prompt.txt").write_text("Repeat {gross}")
-    agentraft("batch", "run", *PROMPT, "in.csv", "--name", "june", "--answer-column", "right")
-    assert "no experiment" in agentraft("batch", "compare", "june", code=2).err
-    assert "already have this" in agentraft("batch", "experiment", "june", code=2).err
-    wrong = agentraft("batch", "rows", "june", "--wrong").out
-    assert (wrong.count("june."), "gross: 10" in wrong, "RIGHT ANSWER" in wrong) == (8, True, True)
+    agentraft("batch", "run", *PROMPT, "in.csv", "--name", "tried", "--answer-column", "right")
+    assert "no experiment" in agentraft("batch", "compare", "tried", code=2).err
+    assert "already have this" in agentraft("batch", "experiment", "tried", code=2).err
+    wrong = agentraft("batch", "rows", "tried", "--wrong").out
+    assert (wrong.count("tried."), "gross: 10" in wrong, "RIGHT ANSWER" in wrong) == (8, True, True)
 
     (project / "prompt.txt").write_text("Repeat {net}")
-    tried = agentraft("batch", "experiment", "june", *PROMPT, "--max-loss", "1", "-o", "diff.csv")
+    tried = agentraft("batch", "experiment", "tried", *PROMPT, "--max-loss", "1", "-o", "diff.csv")
     assert tried.out.startswith("Verdict: better.\n8 of 10 rows differ (total: 8).")
     assert len((project / "diff.csv").read_text().splitlines()) == 9
-    found = agentraft("batch", "compare", "june", "--draw", "5", "--json").document
+    found = agentraft("batch", "compare", "tried", "--draw", "5", "--json").document
     assert (found["verdict"], len(model.requests)) == ("better", 20)
-    back = agentraft("batch", "compare", found["new"]["name"], "june", "--max-loss", "5", code=1)
+    back = agentraft("batch", "compare", found["new"]["name"], "tried", "--max-loss", "5", code=1)
     assert "not excluded" in back.err
-    agentraft("batch", "retry", "june", "--stale")  # The batch has kept its own prompt.
+    agentraft("batch", "retry", "tried", "--stale")  # The batch has kept its own prompt.
     assert len(model.requests) == 20
-    agentraft("batch", "retry", "june", "--stale", *PROMPT)
-    assert agentraft("batch", "rows", "june", "--wrong", "--json").document["rows"] == []
+    agentraft("batch", "retry", "tried", "--stale", *PROMPT)
+    assert agentraft("batch", "rows", "tried", "--wrong", "--json").document["rows"] == []
