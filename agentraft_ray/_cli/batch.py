@@ -454,13 +454,7 @@ class _Job:
         add_project_to_path()
         if self._is_dry:
             return self._print_plan(pipeline, plan, source)
-        with (
-            only_results_on_stdout(),
-            as_ctrl_c(signal.SIGTERM),
-            file_errors(),
-            self._warnings(),
-            self._coordinator(pipeline) as coordinator,
-        ):
+        with self._running(pipeline) as coordinator:
             opened = self._open(coordinator, source)
             if self._output is not None:
                 coordinator.connection.block_on(
@@ -502,13 +496,7 @@ class _Job:
     ) -> BatchComparison:
         """Run an experiment on the batch, and return its comparison."""
         add_project_to_path()
-        with (
-            only_results_on_stdout(),
-            as_ctrl_c(signal.SIGTERM),
-            file_errors(),
-            self._warnings(),
-            self._coordinator(pipeline) as coordinator,
-        ):
+        with self._running(pipeline) as coordinator:
             try:
                 return coordinator.batch(name=self._name).experiment(
                     sample=sample,
@@ -552,6 +540,18 @@ class _Job:
             for line in str(plan).splitlines():
                 self._printer.line(line)
         return click.UsageError.exit_code if plan.stops else OK
+
+    @contextmanager
+    def _running(self, pipeline: str) -> Iterator[Coordinator]:
+        """Yield the coordinator of a command that runs rows, and treat SIGTERM like Ctrl-C."""
+        with (
+            only_results_on_stdout(),
+            as_ctrl_c(signal.SIGTERM),
+            file_errors(),
+            self._warnings(),
+            self._coordinator(pipeline) as coordinator,
+        ):
+            yield coordinator
 
     @contextmanager
     def _warnings(self) -> Iterator[None]:
