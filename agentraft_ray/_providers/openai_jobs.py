@@ -19,7 +19,7 @@ _CHAT = "/v1/chat/completions"
 _LINE = b'{"custom_id":"%b","method":"POST","url":"/v1/chat/completions","body":%b}\n'
 _TOKEN_FIELD = "agentraft_job"
 _PAGE_SIZE = 100
-# The input expires by itself, in case that no later run deletes it.
+# The input file expires, in case no later run deletes it.
 _INPUT_LIFETIME = {"anchor": "created_at", "seconds": 3 * 86_400}
 _ENDED = ("completed", "failed", "expired", "cancelled")
 _QUEUE_FULL = ("token_limit_exceeded", "request_limit_exceeded")

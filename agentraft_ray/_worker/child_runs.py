@@ -91,7 +91,7 @@ class ChildRequest:
 
     @property
     def has_extras(self) -> bool:
-        """Whether the run's stored task has more than the `task`."""
+        """True if the run's stored task has fields that `task` lacks."""
         return bool(self.hint or self.notes or self.follows_dropped or self.experiment)
 
     def record(self, limits: Limits) -> TaskRecord:

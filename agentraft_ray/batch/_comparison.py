@@ -77,7 +77,7 @@ class StoredDifference(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def change(self) -> str:
-        """Whether the row is "repaired", "broken", "neutral" or "unlabelled"."""
+        """The kind of change: "repaired", "broken", "neutral" or "unlabelled"."""
         old, new = self.grades
         if old not in _GRADE_TEXTS or new not in _GRADE_TEXTS:
             return "unlabelled"
@@ -188,10 +188,10 @@ class BatchComparison:
 
     @property
     def verdict(self) -> Literal["better", "worse", "undecided"]:
-        """Whether the new side ships significantly more or fewer right outputs.
+        """The result of the test for a change in the share of right outputs.
 
-        It is never better if it ships significantly fewer rows or more wrong outputs, and never
-        worse if it ships significantly fewer wrong outputs.
+        The new version is never "better" if it ships significantly fewer rows or more wrong
+        outputs, and never "worse" if it ships significantly fewer wrong outputs.
         """
         if self.unfinished or self.p_value >= RISK:
             return "undecided"

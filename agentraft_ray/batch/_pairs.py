@@ -52,7 +52,7 @@ class Pair(NamedTuple):
 
     @property
     def differs(self) -> bool:
-        """Whether the sides have shipped other outputs or effects, or only one has shipped."""
+        """True if the outputs or effects differ, or only one side has shipped."""
         if self.old.own.data == self.new.own.data and not self.has_other_effects:
             return False
         return self.old.mark != self.new.mark

@@ -73,7 +73,7 @@ class PurchaseRound:
 
     @property
     def has_orders(self) -> bool:
-        """Whether any row of this round may have to wait for a job."""
+        """True if a row of this round may have to wait for a job."""
         return self._ordered > 0
 
     async def take(self, rows: Sequence[RowNeeds]) -> int:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 __all__ = ["ENDINGS", "MAX_PERIODS", "Course", "Ending", "Period"]
 
 Ending = Literal["passed", "waiting", "failed"]
-"""How a row has stopped running. A row that only needs a routine approval has passed."""
+"""The outcome of a row that has stopped. A wait for a routine approval counts as "passed"."""
 ENDINGS: tuple[Ending, ...] = get_args(Ending)
 MAX_PERIODS = 64
 

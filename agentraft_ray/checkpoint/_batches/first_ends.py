@@ -1,4 +1,4 @@
-"""Whether each of the latest rows has passed when it first stopped running, by position."""
+"""The first outcome of each recent row, by position."""
 
 from __future__ import annotations
 

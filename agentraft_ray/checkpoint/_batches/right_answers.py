@@ -1,4 +1,4 @@
-"""The right answer of a row, whoever has supplied it. See decision 0170."""
+"""The right answer of a row, from a table or a human. See decision 0170."""
 
 from __future__ import annotations
 
@@ -81,5 +81,5 @@ class OwnOutput(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def has_passed(self) -> bool:
-        """Whether the output counts as shipped."""
+        """True if the output counts as shipped."""
         return self.status in ("shipped", "held")
