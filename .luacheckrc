@@ -3,7 +3,8 @@ max_line_length = 100
 read_globals = {
   "ARGV", "KEYS", "cmsgpack", "redis", "struct",
   "FORMAT",  -- From _scripts.py.
-  -- From index_functions.lua and catalog_functions.lua, which precede other scripts.
+  -- From the files *_functions.lua, which precede other scripts.
+  "PAGE_ROWS", "bucket_of", "find_key", "index_record", "page_field", "page_state",
   "CANCELLED", "CATALOG", "EXPIRES_MS", "FAILED", "FINISHED", "NAME", "OPEN", "list_finished",
   "ms_from_now", "next_score", "now", "unlist", "unlist_expired", "withdraw",
 }

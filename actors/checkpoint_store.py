@@ -60,6 +60,10 @@ class CheckpointStoreActor(ControlledActor):
         """Revoke a lease."""
         return await self._serve(lambda store: store.revoke_lease(owner))
 
+    async def check_archive_file(self, name: str) -> AgentRaftError | None:
+        """Check that this actor can read a file. The error is `ArchiveFileMissing` otherwise."""
+        return await self._serve(lambda store: store.check_archive_file(name))
+
     async def _serve(
         self, call: Callable[[RedisCheckpointStore], Awaitable[None]]
     ) -> AgentRaftError | None:
@@ -214,6 +218,10 @@ class ClusterStore(RedisCheckpointStore):
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
         """Renew a lease through the store actor."""
         await self._call("renew_lease", owner, ttl_s)
+
+    async def check_archive_file(self, name: str) -> None:
+        """Raise `ArchiveFileMissing` unless the store actor's machine has a file of the archive."""
+        await self._call("check_archive_file", name)
 
     async def release_lease(self, owner: str) -> None:
         """Release a lease through the store actor."""

@@ -58,6 +58,7 @@ from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker._scoped import BreakerPolicy
+from agentraft_ray.checkpoint._batches.sealing import seal_page
 from agentraft_ray.checkpoint._encryption import cipher_for
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import view_ledger
@@ -392,6 +393,14 @@ class CoordinatorActor(ControlledActor):
         if live is None:
             return encode(None)
         return encode(await view_ledger(self.manager.logs, live.state, reads_logs=reads_logs))
+
+    async def seal_page(self, batch: str, number: int) -> bool | AgentRaftError:
+        """Seal a page of a batch. The error is returned, because Ray would wrap a raised one."""
+        await self._ready()
+        try:
+            return await seal_page(self.manager.logs, batch, number)
+        except AgentRaftError as error:
+            return error
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
         """Take ownership of waiting runs and resume them, loading them from the store if needed.

@@ -678,6 +678,13 @@ class ClusterClient:
             if loaded.error:
                 raise error_of(loaded.error, loaded.message, {})
 
+    async def seal_page(self, batch: str, number: int) -> bool:
+        """Have a coordinator seal a page of a batch, or raise the StoreError of its failure."""
+        reply = await self._client_for(f"{batch}.{number}").call("seal_page", batch, number)
+        if isinstance(reply, AgentRaftError):
+            raise reply
+        return bool(reply)
+
     def _client_for(self, run_id: str) -> CoordinatorClient:
         clients = self._coordinator_clients
         return clients[names.shard_of(run_id, len(clients))]

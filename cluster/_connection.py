@@ -229,6 +229,10 @@ class ClusterConnection:
             dataset, self._join, actors, max_concurrency
         )
 
+    async def seal_page(self, batch: str, number: int) -> bool:
+        """Have a coordinator seal a page of a batch, so that its driver does not slow down."""
+        return await self.call(self.cluster.seal_page(batch, number))
+
     async def check_code(self) -> None:
         """Raise InvalidConfig if the deployment has other code or another runtime environment."""
         if self._check is not None:

@@ -38,6 +38,10 @@ class ManagerConnection(Protocol):
     def map_dataset(self) -> MapDataset | None:
         """The function behind `Batch.map_dataset`, or None without a cluster."""
 
+    @property
+    def seal_page(self) -> Callable[[str, int], Awaitable[bool]] | None:
+        """The function that seals a page of a batch on the cluster, or None without a cluster."""
+
     async def run(
         self,
         run_id: str,

@@ -25,11 +25,12 @@ __all__ = [
     "is_batch_run",
     "is_experiment",
     "is_experiment_run",
+    "row_of_run",
 ]
 
 _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 # The id of a batch row's run starts with the batch's name and the row's key.
-_BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")
+_BATCH_RUN_ID = re.compile(r"([^.]+)\.([0-9a-f]{24})(?:\.|$)")
 _EXPERIMENT = re.compile(r"[^.]+--exp-[0-9a-f]{12}(?:\.[0-9a-f]{24}(?:\..*)?)?")
 _EXPERIMENT_NAME_CHARS = 46  # The part of a batch's name that fits into its experiments' names.
 _DIGEST_BYTES = 32
@@ -95,6 +96,12 @@ def is_batch_run(run_id: str) -> bool:
     The form is reserved, so no other run can have it.
     """
     return _BATCH_RUN_ID.match(run_id) is not None
+
+
+def row_of_run(run_id: str) -> tuple[str, str] | None:
+    """Return the batch's name and the row's key of a run for which `is_batch_run` holds."""
+    found = _BATCH_RUN_ID.match(run_id)
+    return None if found is None else (found[1], found[2])
 
 
 def experiment_prefix(batch: str) -> str:

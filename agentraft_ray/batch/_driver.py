@@ -57,6 +57,7 @@ from agentraft_ray.checkpoint._batches.table import (
 )
 from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.checkpoint._log.notices import Notice
+from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -165,6 +166,10 @@ class BatchDriver:
 
         The rows complete the input `input_id`, unless it is empty.
         """
+        sealer = self._table.sealer
+        sealer.seal_page = self._coordinator.connection.seal_page or sealer.seal_page
+        # An earlier driver may have been killed before it has sealed its pages.
+        sealer.note_pages(range(0, self._head.size, PAGE_ROWS))
         await self._supervised(self._run(chunks, input_id))
 
     async def continue_rows(self, entries: Sequence[Entry]) -> None:
@@ -189,6 +194,8 @@ class BatchDriver:
             block: list[RowTask] = []
             async for pairs in self._register(chunks):
                 rows.extend((row, entry.position) for row, entry in pairs)
+                # An earlier call may have been killed before it has sealed these rows.
+                self._table.sealer.note_pages(entry.position for _, entry in pairs)
                 block += [
                     RowTask(entry, row.task)
                     for row, entry in pairs
@@ -201,6 +208,7 @@ class BatchDriver:
             await self._start(block)
             await on_started()
             await self._drain()
+            await self._table.sealer.seal(only_complete=True)
 
         self._slots = slots
         self._concurrency = slots.rule
@@ -236,6 +244,7 @@ class BatchDriver:
             self._watch(),
             self._watch_resources(),
             self._continue_decided(),
+            self._seal_complete_pages(),
         )
         tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *loops)]
         try:
@@ -276,6 +285,11 @@ class BatchDriver:
                 await self._start([RowTask(e) for e in entries if e.status in _ACTIVE], slots)
             for _ in range(count):
                 self._decided.task_done()
+
+    async def _seal_complete_pages(self) -> None:
+        while True:
+            await asyncio.sleep(_TICK_S)
+            await self._table.sealer.seal(only_complete=True)
 
     async def _poll_released(self, count: int) -> None:
         """Check the next released rows in rotation, because not every decision sends a notice."""
@@ -400,6 +414,7 @@ class BatchDriver:
         block = [row for row in block if row.entry.position not in self._rows]
         async with slots.turn if block else contextlib.nullcontext():
             for entry, task in block:
+                await self._table.sealer.keep_up(lambda: self._head.pause is None)
                 if self._head.pause is not None and (
                     entry.status == "pending" or (entry.status == "waiting" and task is None)
                 ):
@@ -716,7 +731,9 @@ class BatchDriver:
             ended = self._head.ended
             await asyncio.sleep(_SHORTAGE_S)
             is_stalled = self._head.ended == ended
-            shortage = await self._coordinator.connection.shortage() if is_stalled else ""
+            shortage = self._table.sealer.shortage
+            if is_stalled and not shortage:
+                shortage = await self._coordinator.connection.shortage()
             if shortage != self._shortage:
                 self._shortage = shortage
                 self._head = await self._table.change_head(self._note_pace)

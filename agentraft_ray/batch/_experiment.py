@@ -43,8 +43,7 @@ from agentraft_ray.checkpoint._batches.table import (
     experiments_of,
 )
 from agentraft_ray.checkpoint._holds import delete_experiment, expire_with_batch
-from agentraft_ray.checkpoint._log.inherited_retention import RETENTION_FIELD
-from agentraft_ray.checkpoint._retention import Retention
+from agentraft_ray.checkpoint._retention import RETENTION_FIELD, Retention
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._outputs import payload_data

@@ -114,6 +114,7 @@ class Grader:
 
     async def is_wrong(self, entry: Entry) -> bool:
         """Return True if a row's own output or result is known to be wrong."""
+        await self.table.sealer.keep_up()
         grades = (await self.graded(entry)).grades
         return grades is not None and "wrong" in (grades.own, grades.result)
 

@@ -11,10 +11,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 from agentraft_ray._util.identity import digest, is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint._retention import OWN_ROW, Lifetime
+from agentraft_ray.checkpoint._pages import PAGE_SWEEP, PageId
+from agentraft_ray.checkpoint._retention import OWN_ROW, RETENTION_FIELD, Lifetime, Retention
 from agentraft_ray.checkpoint._run_store import PruneReport, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
-from agentraft_ray.errors import StoreError, StoreUnavailable
+from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
 
 __all__ = [
     "delete_experiment",
@@ -118,24 +119,56 @@ async def _sweep_experiment(store: RunStore, name: str, batch: str) -> float | N
     return None
 
 
+async def _sweep_sealed(store: RunStore, page: PageId) -> float | None:
+    """Delete a sealed page that nothing needs, or return the seconds until the next try.
+
+    Its logs are deleted when all have expired, and the rest when its ids are no longer reserved.
+    """
+    assert store.pages is not None
+    if await store.pages.has_batch(page):
+        _, [retention] = await store.read_table(BATCH_TABLE_PREFIX + page.batch, [RETENTION_FIELD])
+        return _recheck_s(Retention.decode(retention).log_s)
+    try:
+        runs = await store.lifetimes(await store.pages.run_ids(page))
+        logs = {run_id: life for run_id, life in runs.items() if life.has_log}
+        log_s = min((life.retention.log_s for life in runs.values()), default=0)
+        if any(map(_is_live, logs.values())) or await _needed(store, logs):
+            remaining_s = max(life.retention.log_s - (life.age_s or 0) for life in logs.values())
+            return max(remaining_s, _recheck_s(log_s))
+        reserved = (life.retention.id_s - (life.age_s or 0) for life in runs.values())
+        if (reserved_s := max(reserved, default=0)) > 0:
+            return reserved_s if await store.pages.delete_logs(page) else _recheck_s(log_s)
+        await store.pages.delete(page)
+    except ArchiveFileMissing as error:  # One page must not block the schedule.
+        _not_deleted.log("A page of the batch %s was not deleted: %s", page.batch, error)
+        return _MAX_RECHECK_S
+    return None
+
+
+async def _sweep_batch_part(store: RunStore, name: str) -> float | None:
+    """Sweep an evaluation, experiment or page, and return the seconds until any next try."""
+    if name.startswith(_COPIES):
+        return await _delete_copies(store, *name.removeprefix(_COPIES).rsplit(":", 1))
+    if name.startswith(_EXPERIMENT):
+        return await _sweep_experiment(store, *name.split(":")[1:])
+    if name.startswith(PAGE_SWEEP):
+        return await _sweep_sealed(store, PageId.parse(name.removeprefix(PAGE_SWEEP)))
+    return None
+
+
 async def sweep(store: RunStore, max_pages: int = 10_000) -> None:
     """Delete the held runs and lineage tables that are due and no longer needed."""
     for _ in range(max_pages):
-        if not await _sweep_page(store):
+        if not await _sweep_due(store):
             return
 
 
-async def _sweep_page(store: RunStore) -> bool:
-    """Delete or postpone one page of the names that are due, and return True if it was full."""
+async def _sweep_due(store: RunStore) -> bool:
+    """Delete or postpone some of the names that are due, and return True if more may be due."""
     if not (names := await store.due_sweeps(_PAGE)):
         return False
-    delays: dict[str, float | None] = dict.fromkeys(names)
-    for name in names:
-        if name.startswith(_COPIES):
-            delays[name] = await _delete_copies(store, *name.removeprefix(_COPIES).rsplit(":", 1))
-        elif name.startswith(_EXPERIMENT):
-            delays[name] = await _sweep_experiment(store, *name.split(":")[1:])
-    others = (_LINEAGE, _COPIES, _EXPERIMENT)
+    delays = {name: await _sweep_batch_part(store, name) for name in names}
+    others = (_LINEAGE, _COPIES, _EXPERIMENT, PAGE_SWEEP)
     runs = await store.lifetimes([one for one in names if not one.startswith(others)])
     runs = {run_id: life for run_id, life in runs.items() if life.has_log}
     needed = await _needed(store, runs)
@@ -183,21 +216,46 @@ async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = Fal
     """
     freed_bytes = kept = 0
     run_ids: list[str] = []
+    sealed = defaultdict[PageId, dict[str, int]](dict)  # The size of each unneeded run.
     finished = await store.finished_runs(older_than_s)
     selected = set(finished)
     for start in range(0, len(finished), _PAGE):
         runs = await store.lifetimes(finished[start : start + _PAGE])
         needed = await _needed(store, runs, selected)
         kept += len(needed)
-        for run_id in runs:
-            meta = None if run_id in needed else await store.meta(run_id)
+        unneeded = [run_id for run_id in runs if run_id not in needed]
+        pages = await store.pages.containing(unneeded) if store.pages else {}
+        for run_id in unneeded:
+            meta = await store.meta(run_id)
             if meta is None or meta.expired or meta.status != "finished":
+                continue
+            if run_id in pages:
+                sealed[pages[run_id]][run_id] = meta.size_bytes
                 continue
             freed_bytes += meta.size_bytes if dry_run else await store.delete_run(run_id)
             run_ids.append(run_id)
+    for page, sizes in sealed.items():
+        if await _prune_sealed(store, page, sizes, dry_run=dry_run):
+            freed_bytes += sum(sizes.values())
+            run_ids += sizes
+        else:
+            kept += len(sizes)
     if not dry_run:
         await sweep(store)
     return PruneReport(len(run_ids), freed_bytes, tuple(run_ids), dry_run, kept=kept)
+
+
+async def _prune_sealed(
+    store: RunStore, page: PageId, unneeded: Collection[str], *, dry_run: bool
+) -> bool:
+    """Delete the logs of a page, or return False if any of them must stay."""
+    assert store.pages is not None
+    if not {*await store.pages.run_ids(page)}.issubset(unneeded):
+        return False
+    if not dry_run:
+        await store.pages.delete_logs(page)
+        await store.schedule_sweeps({PAGE_SWEEP + str(page): 0})
+    return True
 
 
 def _recheck_s(period_s: float) -> float:

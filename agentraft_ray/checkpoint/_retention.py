@@ -6,7 +6,10 @@ from typing import NamedTuple
 
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["LONGEST", "OWN_ROW", "Lifetime", "Retention"]
+__all__ = ["LONGEST", "OWN_ROW", "RETENTION_FIELD", "Lifetime", "Retention"]
+
+RETENTION_FIELD = "retention"
+"""The unencrypted field of a batch's table that has its `Retention`."""
 
 OWN_ROW = "@"
 """The holder of a batch row's first run, whose id already names the row."""

@@ -38,6 +38,7 @@ from agentraft_ray.checkpoint._key_record import (
     KeyRecord,
     accept_cipher,
 )
+from agentraft_ray.checkpoint._pages import PageStore
 from agentraft_ray.checkpoint._retention import LONGEST, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, VERSION, TableChange, TableReply
 from agentraft_ray.errors import (
@@ -353,6 +354,8 @@ class RunStore(ABC):
     durability: str
     retention: Retention = LONGEST
     """The retention of the runs and batches that are submitted through this object."""
+    pages: PageStore | None = None
+    """The sealed pages of batches, or None if this kind of store has no archive."""
     _cipher: Cipher | None = None
     _own_keys: KeyRecord | None = None  # The record of the ciphers that this object was given.
     _checked: tuple[Cipher, bytes] | None = None

@@ -24,6 +24,7 @@ from agentraft_ray._result import Commits, RunResult, result_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._batches.table import seal_batches
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint._log.commands import (
@@ -783,8 +784,10 @@ class Client(DecisionVerbs):
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.
 
-        See `RunStore.archive_finished`.
+        This also seals the pages of large batches. See `RunStore.archive_finished`.
         """
+        if not older_than_s:
+            await seal_batches(self.logs)
         return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:

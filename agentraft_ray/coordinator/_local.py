@@ -415,6 +415,7 @@ class LocalConnection:
     """
 
     map_dataset = None
+    seal_page = None
 
     def __init__(
         self,

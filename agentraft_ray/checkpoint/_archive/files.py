@@ -1,7 +1,8 @@
 """The files of an archive: their names, their indexes, and their retention.
 
 `PREFIX/NAME.parquet` has the runs. `PREFIX/_index/NAME` has a summary of each run, so that listing
-runs takes one request for each file and does not import pyarrow. Only an erasure changes a file.
+runs takes one request for each file and does not import pyarrow. The file of a batch's page also
+has `PREFIX/_rows/NAME`, with the entries of its rows. Only a deletion of data changes a file.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ import re
 import secrets
 import time
 import zlib
-from collections.abc import Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Container, Sequence
+from functools import cached_property, partial
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.locations import Location, open_location
@@ -27,9 +29,9 @@ from agentraft_ray.checkpoint._archive.parquet import (
     FinishedRun,
     LogGroup,
     encode,
+    revised,
     row_groups,
     schema,
-    without,
 )
 from agentraft_ray.errors import StoreError
 
@@ -37,11 +39,17 @@ __all__ = [
     "ArchiveFiles",
     "FileIndex",
     "IndexRow",
+    "PageContent",
+    "PageRow",
+    "RunEnd",
     "encode_file",
+    "encode_page",
     "expiry_of",
     "new_name",
     "open_dataset",
 ]
+
+T = TypeVar("T")
 
 _STEM = r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}"
 # A store neither reads nor deletes the files of another format.
@@ -50,6 +58,16 @@ _ANY_FILE = re.compile(rf"{_STEM}(?:-v(?P<format>\d+))?\.parquet\Z")
 # Matches the temporary files that a killed process has left behind.
 _STAGED = re.compile(r"\.[0-9a-f]{16}\.tmp")
 _STAGED_MAX_AGE_S = 3600
+_PART = re.compile(r"\A_(?:index|rows)/")
+
+
+class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fields of a sealed run that an archived run has in its tombstone, as they are stored."""
+
+    admission: bytes
+    token: bytes
+    append_id: bytes
+    retention: bytes
 
 
 class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -69,13 +87,43 @@ class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: bytes
     group: int
     restored: bytes = b""
+    end: RunEnd | None = None
 
 
-class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The index of an archive file: its size in bytes, and one row per run, oldest first."""
+class FileIndex(msgspec.Struct, frozen=True, array_like=True, dict=True):
+    """The index of an archive file.
+
+    Attributes:
+        file_bytes: The size of the Parquet file.
+        rows: One row per run, oldest first.
+        batch: The name of the batch, if this is the file of a page.
+        groups: The number of row groups in the file of a page.
+    """
 
     file_bytes: int
     rows: list[IndexRow]
+    batch: str = ""
+    groups: int = 0
+
+    @cached_property
+    def row_numbers(self) -> dict[str, int]:
+        """The number of each run's row, by run id."""
+        return {row.run_id: number for number, row in enumerate(self.rows)}
+
+
+class PageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The key of a batch row, and its stored entry, or None if that has left the page."""
+
+    key: str
+    entry: bytes | None
+
+
+class PageContent(msgspec.Struct, frozen=True):
+    """The three parts of a page's file. `rows` has the rows by position."""
+
+    data: bytes
+    index: FileIndex
+    rows: dict[int, PageRow]
 
 
 def new_name(finished_us: int, expires_s: int) -> str:
@@ -98,8 +146,40 @@ def encode_file(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
     )
 
 
-def _encode_index(index: FileIndex) -> bytes:
-    return zlib.compress(msgspec.msgpack.encode(index), 1)
+def encode_page(
+    batch: str,
+    rows: dict[int, PageRow],
+    runs: Sequence[tuple[FinishedRun, RunEnd]],
+    earlier: PageContent | None,
+    removed: set[str],
+) -> PageContent:
+    """Return a page with these rows and runs, and the runs of an earlier file except `removed`."""
+    ends = {run.run_id: end for run, end in runs}
+    groups = list(row_groups([run for run, _ in runs])) if runs or earlier is None else []
+    first = 0 if earlier is None else earlier.index.groups
+    listed = [
+        replace(_index_row(run, number), end=ends[run.run_id])
+        for number, group in enumerate(groups, first)
+        for run in group
+    ]
+    if earlier is None:
+        data = encode(groups)
+    else:
+        data = revised(earlier.data, removed, groups) if removed or groups else earlier.data
+        listed += [row for row in earlier.index.rows if row.run_id not in removed]
+    listed.sort(key=lambda row: (row.finished_us, row.run_id))
+    return PageContent(data, FileIndex(len(data), listed, batch, first + len(groups)), rows)
+
+
+def _packed(value: object) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(value), 1)
+
+
+def _unpacked(data: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(data), type=kind)
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise OSError(f"the index of the file is damaged: {error}") from error
 
 
 def _index_row(run: FinishedRun, group: int) -> IndexRow:
@@ -137,18 +217,26 @@ class ArchiveFiles:
         self._path(name)
         return f"{self.folder}/_index/{name}"
 
-    def create(self, name: str, data: bytes, index: FileIndex) -> None:
-        """Write a file and its index.
+    def _rows_path(self, name: str) -> str:
+        self._path(name)
+        return f"{self.folder}/_rows/{name}"
+
+    def create(
+        self, name: str, data: bytes, index: FileIndex, rows: dict[int, PageRow] | None = None
+    ) -> None:
+        """Write a file and its index, and the rows of a page.
 
         Names are unique, so an existing file comes from an earlier try of the same request.
         """
-        self.location.create(self._index_path(name), _encode_index(index))
+        self.location.create(self._index_path(name), _packed(index))
         try:
+            if rows is not None:
+                self.location.create(self._rows_path(name), _packed(rows))
             self.location.create(self._path(name), data)
         except OSError as error:
             # After other errors the file may still appear.
             if error.errno in {errno.ENOSPC, errno.EDQUOT} and not self.exists(name):
-                self.location.delete(self._index_path(name))
+                self.delete(name)
             raise
 
     def exists(self, name: str) -> bool:
@@ -160,12 +248,15 @@ class ArchiveFiles:
 
     def index(self, name: str) -> FileIndex:
         """Return the index of a file."""
-        try:
-            return msgspec.msgpack.decode(
-                zlib.decompress(self.location.read(self._index_path(name))), type=FileIndex
-            )
-        except (zlib.error, msgspec.DecodeError) as error:
-            raise OSError(f"the index of the file is damaged: {error}") from error
+        return _unpacked(self.location.read(self._index_path(name)), FileIndex)
+
+    def rows(self, name: str) -> dict[int, PageRow]:
+        """Return the rows of a page's file, by position."""
+        return _unpacked(self.location.read(self._rows_path(name)), dict[int, PageRow])
+
+    def page(self, name: str) -> PageContent:
+        """Return the whole file of a page."""
+        return PageContent(self.location.read(self._path(name)), self.index(name), self.rows(name))
 
     def group(self, name: str, file_bytes: int, number: int) -> LogGroup:
         """Return the logs in one row group of a file."""
@@ -189,12 +280,23 @@ class ArchiveFiles:
         index = self.index(name)
         data = b""
         with contextlib.suppress(FileNotFoundError):
-            data = without(self.location.read(self._path(name)), run_ids)
+            data = revised(self.location.read(self._path(name)), run_ids)
         if data:
             self.location.write(self._path(name), data)
-        blank = partial(msgspec.structs.replace, head=b"", record_count=0, label=b"", last=b"")
+        blank = partial(replace, head=b"", record_count=0, label=b"", last=b"")
         rows = [blank(row) if row.run_id in run_ids else row for row in index.rows]
-        self.location.write(self._index_path(name), _encode_index(FileIndex(len(data), rows)))
+        erased = replace(index, file_bytes=len(data), rows=rows)
+        self.location.write(self._index_path(name), _packed(erased))
+
+    def erase_entries(self, name: str, keys: Container[str] | None) -> None:
+        """Remove the entries with these keys from a page's file, or with None all its entries."""
+        rows = self.rows(name)
+        kept = {
+            position: PageRow(row.key, None) if keys is None or row.key in keys else row
+            for position, row in rows.items()
+        }
+        if kept != rows:
+            self.location.write(self._rows_path(name), _packed(kept))
 
     def delete_staged(self) -> None:
         """Delete the temporary files of interrupted writes."""
@@ -212,14 +314,15 @@ class ArchiveFiles:
                 raise StoreError(other_format(place, name["format"], alternative))
 
     def delete(self, name: str) -> None:
-        """Delete a file and its index."""
+        """Delete all parts of a file."""
         self.location.delete(self._path(name))
+        self.location.delete(self._rows_path(name))
         self.location.delete(self._index_path(name))
 
     def delete_expired(self, now_s: float) -> None:
         """Delete the files whose retention has passed, even if no store refers to them."""
         for file in self.location.files(self.folder):
-            base = file.name.removeprefix(f"{self.folder}/").removeprefix("_index/")
+            base = _PART.sub("", file.name.removeprefix(f"{self.folder}/"))
             match = _NAME.fullmatch(base.removesuffix(".parquet"))
             if match:
                 has_expired = int(match[1]) < now_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -12,7 +13,7 @@ from agentraft_ray._protocol.state import fold
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import LogCorrupted
 
-__all__ = ["FinishedRun", "LogGroup", "encode", "row_groups", "schema"]
+__all__ = ["FinishedRun", "LogGroup", "encode", "revised", "row_groups", "schema"]
 
 # Row groups are small, because reading one run decompresses its whole group.
 _GROUP_BYTES = 2 * 1024 * 1024
@@ -91,21 +92,34 @@ def row_groups(runs: Sequence[FinishedRun]) -> Iterator[Sequence[FinishedRun]]:
 
 def encode(groups: Sequence[Sequence[FinishedRun]]) -> bytes:
     """Return a Parquet file with these row groups."""
-    pa, _ = _pyarrow()
-    return _write(pa.Table.from_pylist(list(map(_row, group)), schema()) for group in groups)
+    return _write(map(_table, groups))
 
 
-def without(data: bytes, run_ids: set[str]) -> bytes:
-    """Return a Parquet file with the same row groups, but without these runs."""
+def revised(data: bytes, removed: set[str], added: Sequence[Sequence[FinishedRun]] = ()) -> bytes:
+    """Return a Parquet file with the same row groups without some runs, and then further groups.
+
+    Raises:
+        OSError: The file is damaged.
+    """
     pa, pq = _pyarrow()
-    with pq.ParquetFile(io.BytesIO(data), page_checksum_verification=True) as file:
-        tables = (file.read_row_group(at, use_threads=False) for at in range(file.num_row_groups))
-        return _write(
-            table.filter(
-                pa.array([run not in run_ids for run in table["run_id"].to_pylist()], "bool")
+    try:
+        with pq.ParquetFile(io.BytesIO(data), page_checksum_verification=True) as file:
+            numbers = range(file.num_row_groups)
+            tables = (file.read_row_group(number, use_threads=False) for number in numbers)
+            kept = (
+                table.filter(
+                    pa.array([run not in removed for run in table["run_id"].to_pylist()], "bool")
+                )
+                for table in tables
             )
-            for table in tables
-        )
+            return _write(itertools.chain(kept, map(_table, added)))
+    except pa.ArrowException as error:
+        raise OSError(f"the file is damaged: {error}") from error
+
+
+def _table(runs: Sequence[FinishedRun]) -> Any:
+    pa, _ = _pyarrow()
+    return pa.Table.from_pylist(list(map(_row, runs)), schema())
 
 
 def _write(groups: Iterable[Any]) -> bytes:

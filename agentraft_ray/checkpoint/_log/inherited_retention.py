@@ -5,12 +5,9 @@ from __future__ import annotations
 import time
 
 from agentraft_ray._util.identity import is_batch_run
-from agentraft_ray.checkpoint._retention import OWN_ROW, Retention
+from agentraft_ray.checkpoint._retention import OWN_ROW, RETENTION_FIELD, Retention
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
-
-RETENTION_FIELD = "retention"
-"""The unencrypted field of a batch's table that has its `Retention`."""
 
 _CACHE_S = 1.0  # Another process may delete a batch and reuse its name.
 _MAX_CACHED = 1_000

@@ -38,6 +38,7 @@ _ANNOUNCE = lua("index_functions", "catalog_functions", "catalog_announce")
 _PUBLISH = lua("index_functions", "catalog_functions", "catalog_publish")
 _WITHDRAW = lua("index_functions", "catalog_functions", "catalog_withdraw")
 _ABANDON = lua("index_functions", "catalog_functions", "catalog_abandon")
+_REVOKE = lua("index_functions", "catalog_functions", "catalog_revoke")
 _FORGET = lua("index_functions", "catalog_functions", "catalog_forget")
 
 
@@ -47,6 +48,7 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     It holds the file's location, whether that location was configured explicitly, the range of its
     runs' finish times, and the number of runs by outcome. `is_written` is set before any tombstone
     points to the file. `store` is the address of the store that wrote it, without passwords.
+    `page` is the `PageId` of a page's file, whose registration ends when it `is_revoked`.
     """
 
     url: str
@@ -56,6 +58,8 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcomes: dict[str, int]
     is_written: bool = False
     store: str = ""
+    page: str = ""
+    is_revoked: bool = False
 
 
 @dataclass(slots=True)
@@ -132,7 +136,7 @@ class Catalog:
 
     async def announce(self, name: str, entry: FileEntry) -> None:
         """Record a pending file, so that another archiver can complete it after a crash."""
-        await self._change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
+        await self.change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
 
     async def publish(
         self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]
@@ -147,19 +151,24 @@ class Catalog:
             for row, is_moved in zip(rows, moved, strict=True)
             for word in (row.run_id, "" if is_moved else f"-{row.outcome}")
         )
-        await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
+        await self.change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
 
     async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
         """Stop listing a run from its archive file. With `to_index`, list it from the run index.
 
         Return True if its file has no listed runs left.
         """
-        count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
+        count, entry = await self.change(_WITHDRAW, name, run_id, outcome, int(to_index))
         return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
 
     async def abandon(self, name: str, entry: FileEntry) -> None:
         """Remove a pending file from the catalog, unless its entry has changed."""
-        await self._change(_ABANDON, name, msgspec.msgpack.encode(entry))
+        await self.change(_ABANDON, name, msgspec.msgpack.encode(entry))
+
+    async def revoke(self, name: str, entry: FileEntry) -> bool:
+        """Keep a page's pending file from being used, or return False if it is not pending."""
+        revoked = msgspec.structs.replace(entry, is_revoked=True)
+        return bool(await self.change(_REVOKE, name, msgspec.msgpack.encode(revoked)))
 
     async def forget(self, file: CatalogFile) -> None:
         """Remove all catalog fields of a file.
@@ -171,12 +180,15 @@ class Catalog:
             *(f"w:{file.name}:{run_id}" for run_id in file.withdrawn),
         ]
         for start in range(0, len(fields), _FIELDS_PER_SCRIPT):
-            await self._change(_FORGET, file.name, *fields[start : start + _FIELDS_PER_SCRIPT])
+            await self.change(_FORGET, file.name, *fields[start : start + _FIELDS_PER_SCRIPT])
 
-    async def _change(self, script: str, name: str, *args: str | bytes | int) -> Any:
-        return await self._calls.write_script(
-            script, self._keys, (secrets.token_hex(8), name, expiry_of(name) * 1000, *args)
-        )
+    async def change(
+        self, script: str, name: str, *args: str | bytes | int, keys: Sequence[str] = ()
+    ) -> Any:
+        """Run a script that follows `catalog_functions.lua`, with `keys` after the catalog."""
+        catalog, *index = self._keys
+        arguments = (secrets.token_hex(8), name, expiry_of(name) * 1000, *args)
+        return await self._calls.write_script(script, (catalog, *keys, *index), arguments)
 
 
 _decode_entry = msgspec.msgpack.Decoder(FileEntry).decode

@@ -21,10 +21,16 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint._run_store import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, Survey
 from agentraft_ray.checkpoint.redis._archived_runs import ArchiveSettings
-from agentraft_ray.checkpoint.redis._archiver import FILE_BYTES, MAX_RUN_BYTES, Archiver, Metas
+from agentraft_ray.checkpoint.redis._archiver import (
+    FILE_BYTES,
+    MAX_RUN_BYTES,
+    Archiver,
+    Candidate,
+    Metas,
+)
 from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import StoreError, StoreUnavailable
@@ -42,8 +48,6 @@ _SMALL_FILE_BYTES = 4 * 1024 * 1024
 _SMALL_FILE_WAIT_S = 60.0
 _MAX_WAIT_S = 3600.0
 _SWEEP_S = 5.0
-# With a shorter retention, runs would expire almost as soon as they reach the default archive.
-_MIN_RETENTION_S = 300
 _CLEANUP_S = 600.0
 _DEFER_S = 24 * 3600
 _FINISH_S = 10.0  # How long closing the store or exiting waits for the file in progress.
@@ -105,9 +109,7 @@ class ArchiveSchedule:
         self._keys = keys
         self._metas = metas
         self._settings = settings
-        self._is_enabled = settings.is_written and (
-            settings.is_named or settings.retention_s >= _MIN_RETENTION_S
-        )
+        self._is_enabled = settings.is_automatic
         self._max_wait_s = (
             min(_MAX_WAIT_S, max_wait_s) if settings.retention_s > max_wait_s else _MAX_WAIT_S
         )
@@ -219,7 +221,7 @@ class ArchiveSchedule:
             return
         try:
             if backlog.is_due(self._max_wait_s) and not self._defers(survey):
-                await self._write(0.0 if backlog.is_urgent else min(_MIN_AGE_S, self._max_wait_s))
+                await self._write(is_urgent=backlog.is_urgent)
         except (OSError, StoreError):
             await self._clean()  # The archive may be full, so free some space.
             raise
@@ -241,9 +243,11 @@ class ArchiveSchedule:
         self._measured = state
         return has_changed
 
-    async def _write(self, older_than_s: float) -> None:
+    async def _write(self, *, is_urgent: bool) -> None:
+        older_than_s = 0.0 if is_urgent else min(_MIN_AGE_S, self._max_wait_s)
+
         async def archive() -> None:
-            await self._archiver.archive(older_than_s, self._is_active)
+            await self._archiver.archive(older_than_s, self._is_active, awaits_seals=not is_urgent)
             self._written_at = time.monotonic()
 
         self._measured = (0, 0.0)
@@ -288,9 +292,9 @@ class ArchiveSchedule:
         if not sample:
             return Backlog(0, 0)
         metas = await self._metas([run_id.decode() for run_id, _ in sample])
-        sizes = [
-            meta.size_bytes + _OVERHEAD_BYTES
-            for meta in metas
+        candidates = [
+            Candidate(RunPlace(int(float(score)), run_id.decode()), meta)
+            for (run_id, score), meta in zip(sample, metas, strict=True)
             if isinstance(meta, RunMeta) and meta.size_bytes <= MAX_RUN_BYTES
         ]
         waited_s = min(
@@ -299,12 +303,16 @@ class ArchiveSchedule:
         memory = {}
         with contextlib.suppress(StoreError):  # The server may deny the INFO command.
             memory = await self._calls.read(lambda client: client.info("memory"), "")
-        return Backlog(
-            count * sum(sizes) / len(sample),
-            waited_s,
-            memory.get("used_memory", 0),
-            memory.get("maxmemory", 0),
+        backlog = Backlog(0, waited_s, memory.get("used_memory", 0), memory.get("maxmemory", 0))
+        left = set[str]()
+        if not backlog.is_urgent:
+            left = await self._archiver.awaiting_seal(candidates, survey.now_s)
+        sizes = (
+            meta.size_bytes + _OVERHEAD_BYTES
+            for position, meta in candidates
+            if position.run_id not in left
         )
+        return backlog._replace(size_bytes=count * sum(sizes) / len(sample))
 
 
 _schedules: weakref.WeakSet[ArchiveSchedule] = weakref.WeakSet()

@@ -17,7 +17,13 @@ from agentraft_ray._util.extras import missing_modules, require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint._archive.files import ArchiveFiles, FileIndex, IndexRow
+from agentraft_ray.checkpoint._archive.files import (
+    ArchiveFiles,
+    FileIndex,
+    IndexRow,
+    PageContent,
+    PageRow,
+)
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
 from agentraft_ray.checkpoint._run_store import ArchivePointer, RunBrief, RunPart, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile, FileEntry
@@ -38,6 +44,9 @@ _CACHED_INDEXES = 200
 _CACHED_ROWS = 20_000
 _CACHED_LOCATIONS = 4
 _CACHED_GROUPS = 4
+_CACHED_PAGES = 8
+# With a shorter retention, runs would expire almost as soon as they reach the default archive.
+_MIN_RETENTION_S = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +65,11 @@ class ArchiveSettings:
     is_named: bool
     is_written: bool
     retention_s: int
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether finished runs move to the archive without a request."""
+        return self.is_written and (self.is_named or self.retention_s >= _MIN_RETENTION_S)
 
 
 def archive_settings(
@@ -114,6 +128,7 @@ class ArchivedRuns:
         # Threads share this dict, so it is replaced instead of modified.
         self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}
         self._group = lru_cache(_CACHED_GROUPS)(self._read_group)
+        self.page_rows = lru_cache(_CACHED_PAGES)(self._read_page_rows)
         self._missing = ThrottledWarning()
         self._is_format_checked = False
 
@@ -123,10 +138,17 @@ class ArchivedRuns:
             await self.run(self.own_files.check_format)
             self._is_format_checked = True
 
+    def check_file(self, path: str) -> None:
+        """Raise `ArchiveFileMissing` unless a path exists in this object's own location."""
+        assert self.own_files is not None
+        with _reading(self.own_files, path):
+            self.own_files.location.read(path, 0, 1)
+
     def clear_caches(self) -> None:
         """Clear the cached file indexes and row groups."""
         self._indexes = {}
         self._group.cache_clear()
+        self.page_rows.cache_clear()
 
     async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a blocking function in a thread.
@@ -139,7 +161,7 @@ class ArchivedRuns:
     # --- Single runs ---
 
     async def pointer(self, run_id: str) -> ArchivePointer | None:
-        """Return a run's location in the archive, or None if it is not archived."""
+        """Return the location in a run's tombstone, or None if the run is not archived."""
         return ArchivePointer.decode(
             await self._calls.run_script(POINTER, (self._keys.run(run_id).tombstone,), ())
         )
@@ -273,6 +295,24 @@ class ArchivedRuns:
         """Return the row index of an archive file."""
         return self._open(name)[1]
 
+    def page_content(self, name: str) -> PageContent:
+        """Return the whole file of a page."""
+        return self._read(name, lambda files: files.page(name))[1]
+
+    def _read_page_rows(self, name: str) -> dict[int, PageRow]:
+        return self._read(name, lambda files: files.rows(name))[1]
+
+    def empty_page(self, name: str, entry: FileEntry) -> bool:
+        """Remove all logs and entries from a page's file, or return False as `delete` does."""
+        is_emptied = False
+        for files in self._owned(entry):
+            with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
+                files.erase_entries(name, None)
+                if run_ids := {row.run_id for row in files.index(name).rows if row.record_count}:
+                    files.erase(name, run_ids)
+                is_emptied = True
+        return is_emptied
+
     @property
     def configured_files(self) -> list[ArchiveFiles]:
         """The files in the embedded store's data directory and in the configured archive."""
@@ -315,7 +355,7 @@ class ArchivedRuns:
     def _open(self, name: str) -> tuple[ArchiveFiles, FileIndex]:
         found = self._indexes.get(name)
         if found is None:
-            found = self._read_index(name)
+            found = self._read(name, lambda files: files.index(name))
             newest = [(name, found), *self._indexes.items()][:_CACHED_INDEXES]
             rows = itertools.accumulate(len(index.rows) for _, (_, index) in newest)
             self._indexes = dict(
@@ -323,10 +363,11 @@ class ArchivedRuns:
             )
         return found
 
-    def _read_index(self, name: str) -> tuple[ArchiveFiles, FileIndex]:
+    def _read(self, name: str, read: Callable[[ArchiveFiles], T]) -> tuple[ArchiveFiles, T]:
+        """Return the location that has a file, and the result of `read` at that location."""
         if self.own_files is not None:
             with contextlib.suppress(ArchiveFileMissing), _reading(self.own_files, name):
-                return self.own_files, self.own_files.index(name)
+                return self.own_files, read(self.own_files)
         url = self.catalog.url_of(name)
         files = self.own_files if url is None else self.files_at(url)
         if files is None:
@@ -336,7 +377,7 @@ class ArchivedRuns:
                 file=name,
             )
         with _reading(files, name):
-            return files, files.index(name)
+            return files, read(files)
 
     def _read_group(self, name: str, number: int) -> LogGroup:
         files, index = self._open(name)

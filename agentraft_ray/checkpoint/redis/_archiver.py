@@ -15,8 +15,8 @@ import itertools
 import math
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
@@ -26,13 +26,14 @@ from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import (
     ArchiveFiles,
-    FileIndex,
     IndexRow,
+    RunEnd,
     encode_file,
     expiry_of,
     new_name,
 )
 from agentraft_ray.checkpoint._archive.parquet import FinishedRun
+from agentraft_ray.checkpoint._pages import PageId
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
     ArchivePointer,
@@ -45,14 +46,25 @@ from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEnt
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._group_commit import Write
 from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame, lua
+from agentraft_ray.checkpoint.redis._sealed_rows import SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
+__all__ = [
+    "FILE_BYTES",
+    "MAX_RUN_BYTES",
+    "MAX_SEALED_ROW_BYTES",
+    "Archiver",
+    "Candidate",
+    "Exported",
+    "Metas",
+    "in_thread",
+]
 
 Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 FILE_BYTES = 32 * 1024 * 1024
@@ -61,6 +73,12 @@ FILE_BYTES = 32 * 1024 * 1024
 MAX_RUN_BYTES = 256 * 1024 * 1024
 """The size limit of an archived run, which one script must be able to restore."""
 
+MAX_SEALED_ROW_BYTES = 256 * 1024
+"""The size limit of the runs that are sealed with one row. Larger ones are archived separately."""
+
+_SEAL_WAIT_S = 3600  # How long a finished run waits for the seal of its page.
+_REGISTRATION_S = 600  # A seal that takes longer has probably been killed.
+_REVOKED_S = 24 * 3600  # How long a stalled process may still write a revoked file.
 _MAX_FILE_RUNS = 10_000
 _CHUNK_RUNS = 500  # Due runs that are listed at once.
 _PAGE_RECORDS = 5_000
@@ -68,23 +86,30 @@ _PAGE_RECORDS = 5_000
 _OVERSTAY_SHARE = 0.05
 _MIN_OVERSTAY_S = 60
 
+_EXPORTED_FIELDS = ("label", "committed", "restored", "admission", "token", "last", "retention")
 _LOCK_POLL_S = 0.05
 _LOCK = lua("archiver_lock")
 
 
-class _Candidate(NamedTuple):
+class Candidate(NamedTuple):
+    """A finished run, and its position in the run index."""
+
     position: RunPlace
     meta: RunMeta
 
 
-class _Exported(NamedTuple):
+class Exported(NamedTuple):
+    """A finished run as it was read from the server."""
+
     run: FinishedRun
+    end: RunEnd
     retention_s: float
     # Held runs share a file only with those of the same batch and retention.
     hold: tuple[str, float]
 
     @property
     def expires_s(self) -> float:
+        """The time at which the log expires, in seconds since the epoch."""
         return self.run.finished_us / 1_000_000 + self.retention_s
 
 
@@ -99,6 +124,7 @@ class Archiver:
         calls: ServerCalls,
         keys: Keys,
         archived: ArchivedRuns,
+        sealed: SealedRows,
         metas: Metas,
         settings: ArchiveSettings,
         lock_s: float,
@@ -106,6 +132,7 @@ class Archiver:
         self._calls = calls
         self._keys = keys
         self._archived = archived
+        self._sealed = sealed
         self._catalog = archived.catalog
         self._metas = metas
         self._settings = settings
@@ -165,26 +192,30 @@ class Archiver:
             await asyncio.sleep(_LOCK_POLL_S)
 
     async def archive(
-        self, older_than_s: float, should_continue: Callable[[], bool] = lambda: True
+        self,
+        older_than_s: float,
+        should_continue: Callable[[], bool] = lambda: True,
+        *,
+        awaits_seals: bool = False,
     ) -> ArchiveReport:
         """Archive the runs that finished at least `older_than_s` seconds ago.
 
-        Archiving stops early if `should_continue` returns False after a file.
+        Archiving stops early if `should_continue` returns False after a file. With `awaits_seals`,
+        the runs that are `awaiting_seal` stay.
         """
         await self._archived.check_format()
         survey = await self._catalog.survey()
         for file in survey.files:
-            if file.is_pending:
+            if file.is_pending and file.entry and not file.entry.page:
                 await self._recover(file)
         written: list[tuple[int, int]] = []
-        strays: list[_Candidate] = []
-        async for candidates in self._backlog(
-            math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays
-        ):
+        strays: list[Candidate] = []
+        until_us = math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999
+        async for candidates in self._backlog(until_us, strays, awaits_seals=awaits_seals):
             exported = [
                 export
                 for chunk in in_round_trips(candidates, lambda it: it.meta)
-                for export in await self._export(chunk)
+                for export in await self.export(chunk)
             ]
             written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
@@ -197,33 +228,40 @@ class Archiver:
 
     # --- Reading from the server ---
 
+    async def awaiting_seal(self, candidates: Sequence[Candidate], now_s: float) -> set[str]:
+        """Return the ids of the runs that are expected to move with the pages of their rows."""
+        run_ids = [
+            position.run_id
+            for position, meta in candidates
+            if meta.outcome == "succeeded"
+            and meta.archived is None
+            and meta.size_bytes <= MAX_SEALED_ROW_BYTES
+            and position.number / 1_000_000 > now_s - _SEAL_WAIT_S
+        ]
+        return await self._sealed.awaiting(run_ids)
+
     async def _backlog(
-        self, until_us: int, strays: list[_Candidate]
-    ) -> AsyncIterator[list[_Candidate]]:
+        self, until_us: int, strays: list[Candidate], *, awaits_seals: bool
+    ) -> AsyncIterator[list[Candidate]]:
         """Yield the finished runs, oldest first, in groups that each fill one file.
 
         Runs that are already archived but still indexed are added to `strays`.
         """
-        found: list[_Candidate] = []
+        found: list[Candidate] = []
         size = 0
         after = "-inf"
         while positions := await self._positions(after, until_us):
             after = f"({positions[-1].number}"
-            for position, meta in zip(
-                positions,
-                await self._metas([position.run_id for position in positions]),
-                strict=True,
-            ):
-                if isinstance(meta, StoreUnavailable):
-                    raise meta
-                if not isinstance(meta, RunMeta) or not await self._is_movable(
-                    position.run_id, meta
-                ):
+            candidates = await self._candidates(positions)
+            now_s = until_us / 1_000_000
+            left = await self.awaiting_seal(candidates, now_s) if awaits_seals else set()
+            for position, meta in candidates:
+                if position.run_id in left:
                     continue
                 if meta.archived is not None:
-                    strays.append(_Candidate(position, meta))
+                    strays.append(Candidate(position, meta))
                     continue
-                found.append(_Candidate(position, meta))
+                found.append(Candidate(position, meta))
                 size += meta.size_bytes
                 if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
                     yield found
@@ -231,6 +269,16 @@ class Archiver:
                     size = 0
         if found:
             yield found
+
+    async def _candidates(self, positions: Sequence[RunPlace]) -> list[Candidate]:
+        candidates = []
+        metas = await self._metas([position.run_id for position in positions])
+        for position, meta in zip(positions, metas, strict=True):
+            if isinstance(meta, StoreUnavailable):
+                raise meta
+            if isinstance(meta, RunMeta) and await self._is_movable(position.run_id, meta):
+                candidates.append(Candidate(position, meta))
+        return candidates
 
     async def _positions(self, after: str, until_us: int) -> list[RunPlace]:
         key = self._keys.finished
@@ -259,16 +307,14 @@ class Archiver:
             return False
         return True
 
-    async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
+    async def export(self, candidates: Sequence[Candidate]) -> list[Exported]:
         """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
 
         async def fetch(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
             for position, meta in candidates:
                 keys = self._keys.run(position.run_id)
-                pipeline.hmget(keys.meta, ("label", "committed", "restored", "retention")).pttl(
-                    keys.meta
-                ).hgetall(keys.blobs)
+                pipeline.hmget(keys.meta, _EXPORTED_FIELDS).pttl(keys.meta).hgetall(keys.blobs)
                 for start in range(0, meta.index, _PAGE_RECORDS):
                     pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
             return list(await pipeline.execute())
@@ -277,7 +323,8 @@ class Archiver:
         replies = iter(await self._calls.read(fetch, ""))
         found = []
         for position, meta in candidates:
-            (label, committed, restored, recorded), ttl_ms, blobs = itertools.islice(replies, 3)
+            (label, committed, restored, *ending), ttl_ms, blobs = itertools.islice(replies, 3)
+            end = RunEnd(*(value or b"" for value in ending))
             records = [
                 record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
             ]
@@ -295,15 +342,15 @@ class Archiver:
                     blobs,
                 )
                 retention_s = seconds + (micros - position.number) / 1_000_000 + ttl_ms / 1000
-                log_s, _, holders = Retention.decode(recorded)
+                log_s, _, holders = Retention.decode(end.retention)
                 batch = run.run_id.partition(".")[0] if is_batch_run(run.run_id) else ""
                 hold = (batch, log_s) if holders else ("", -1.0)
-                found.append(_Exported(run, max(retention_s, 1), hold))
+                found.append(Exported(run, end, max(retention_s, 1), hold))
         return found
 
     # --- Writing one file ---
 
-    async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
+    async def _write(self, exported: Sequence[Exported]) -> tuple[int, int]:
         """Move runs to a new file, and return the number moved and the file size in bytes."""
         runs = [export.run for export in exported]
         name = new_name(
@@ -318,7 +365,7 @@ class Archiver:
             outcomes,
             store=self._calls.shown_url,
         )
-        data, index = await _encode(runs)
+        data, index = await in_thread(encode_file, runs)
         await self._catalog.announce(name, entry)
         await runtime_threads.run(self.files.create, name, data, index)
         return await self._complete(name, entry, index.rows), len(data)
@@ -371,15 +418,16 @@ class Archiver:
             # Otherwise another machine or an unmounted volume may have the file.
             await self._catalog.abandon(file.name, file.entry)
 
-    async def _restore(self, strays: Sequence[_Candidate]) -> None:
+    async def _restore(self, strays: Sequence[Candidate]) -> None:
         """Finish copying runs back from the archive after an interrupted retry.
 
         The runs can then be archived again.
         """
-        for position, meta in strays:
-            assert meta.archived is not None
-            with contextlib.suppress(ArchiveFileMissing):
-                await self._archived.restore(position.run_id, meta.archived)
+        for position, _ in strays:
+            # A run that has just been sealed has no pointer of its own.
+            if pointer := await self._archived.pointer(position.run_id):
+                with contextlib.suppress(ArchiveFileMissing):
+                    await self._archived.restore(position.run_id, pointer)
 
     # --- Retention ---
 
@@ -394,18 +442,44 @@ class Archiver:
                     await self._archived.run(self._archived.delete, file.name, file.entry)
                 await self._catalog.forget(file)
         await runtime_threads.run(self.files.delete_expired, survey.now_s)
+        await self.discard_unswitched()
         await self.delete_withdrawn()
 
+    async def discard_unswitched(
+        self, batches: Container[str] | None = None, *, older_than_s: float = _REGISTRATION_S
+    ) -> None:
+        """Revoke and delete the files of the seals that have not ended, by default in any batch."""
+        survey = await self._catalog.survey()
+        for file in survey.files:
+            if not (file.is_pending and file.entry and file.entry.page):
+                continue
+            age_s = max(0.0, survey.now_s - file.entry.newest_us / 1_000_000)
+            is_selected = batches is None or PageId.parse(file.entry.page).batch in batches
+            if is_selected and age_s >= older_than_s:
+                await self.discard(file, is_final=age_s > _REVOKED_S)
+
+    async def discard(self, file: CatalogFile, *, is_final: bool) -> None:
+        """Revoke and delete the file of a page, unless the page has switched to it.
+
+        The file stays in the catalog until `is_final`, which means that nothing writes it any more.
+        """
+        assert file.entry is not None
+        if await self._catalog.revoke(file.name, file.entry):
+            is_deleted = await self._archived.run(self._archived.delete, file.name, file.entry)
+            if is_deleted and is_final:
+                await self._catalog.forget(file)
+
     async def delete_withdrawn(self) -> None:
-        """Delete the files whose runs were all retried or deleted.
+        """Delete the files whose runs were all retried or deleted, and the superseded pages.
 
         A file that may belong to another store stays in the catalog, for its writer to delete.
         """
         for file, entry in (await self._catalog.survey()).published():
             if (
                 file.counts["finished"]
+                or entry.page
                 or file.name in self._foreign
-                or await self._is_referenced(file)
+                or await self.is_referenced(file)
             ):
                 continue
             if await self._archived.run(self._archived.delete, file.name, entry):
@@ -450,7 +524,7 @@ class Archiver:
             if all(file.name != name for file in (await self._catalog.survey()).files):
                 await self._archived.run(files.delete, name)
 
-    async def _is_referenced(self, file: CatalogFile) -> bool:
+    async def is_referenced(self, file: CatalogFile) -> bool:
         """Return True if a run's metadata on the server may still point to this archive file.
 
         A retried run keeps that pointer until its log has been copied back to the server.
@@ -463,12 +537,12 @@ class Archiver:
         return False
 
 
-def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
+def _by_expiry(exported: Sequence[Exported]) -> list[list[Exported]]:
     """Group runs into files by expiry time, with each group sorted oldest first.
 
     A file expires with its last run, so its runs must expire at similar times.
     """
-    groups: list[list[_Exported]] = []
+    groups: list[list[Exported]] = []
     deadline_s = -math.inf
     for export in sorted(exported, key=lambda entry: (entry.hold, entry.expires_s)):
         if export.expires_s > deadline_s or export.hold != groups[-1][0].hold:
@@ -485,13 +559,13 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
     ]
 
 
-async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
+async def in_thread(encode: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Encode an archive file in a thread.
 
     Cancellation waits for the thread, so that the interpreter does not exit while the thread is
     inside pyarrow.
     """
-    future = asyncio.wrap_future(runtime_threads.submit(encode_file, runs))
+    future = asyncio.wrap_future(runtime_threads.submit(encode, *args, **kwargs))
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:

@@ -25,6 +25,7 @@ from agentraft_ray.checkpoint._run_store import (
     NewRun,
     RunMeta,
 )
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import ForeignKey, StoreError
 
 __all__ = [
@@ -34,6 +35,7 @@ __all__ = [
     "INDEX",
     "KEEP_SAVED",
     "NOTIFY",
+    "PAGE_TABLE",
     "POINTER",
     "RELEASE",
     "RENEW",
@@ -53,6 +55,7 @@ __all__ = [
     "meta_of",
     "refused",
     "sha1",
+    "token_of",
 ]
 
 
@@ -104,9 +107,10 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
 POINTER = lua("pointer")
 DUE_SWEEPS = lua("due_sweeps")
 FIELDS = lua("fields")
+PAGE_TABLE = lua("page_functions", "page_table")
 _FORMAT = f"local FORMAT = '{MARK}'\n"
 INDEX = _FORMAT + lua("index_functions", "index")
-TRANSITION = _FORMAT + lua("index_functions", "transition")
+TRANSITION = _FORMAT + lua("index_functions", "page_functions", "transition")
 
 REVOKED = b"revoked"
 """The value of a revoked lease. A live lease has the value "1"."""
@@ -175,6 +179,14 @@ class Keys:
     def table(self, name: str) -> str:
         """Return the key of the hash that holds a table."""
         return f"{self.prefix}:{{{name}}}:table"
+
+    def sealed(self, batch: str) -> str:
+        """Return the key of the hash that indexes the sealed rows of the batches with a name."""
+        return f"{self.prefix}:{{{BATCH_TABLE_PREFIX}{batch}}}:sealed"
+
+    def batch(self, name: str) -> tuple[str, str]:
+        """Return the keys of a batch's table and of its index of sealed rows."""
+        return self.table(BATCH_TABLE_PREFIX + name), self.sealed(name)
 
     def barrier(self, run_id: str) -> str:
         """Return a short-lived key that is written to mark a position in the replication stream."""
@@ -255,8 +267,18 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
     return item + frame(more), keys.run(entry.run_id)
 
 
-def admit_item(new: NewRun, nonce: bytes, default: Retention) -> bytes:
-    """Encode a new run for the Lua write script. `nonce` lets the script recognize a retry."""
+def admit_item(
+    new: NewRun, nonce: bytes, default: Retention, row_key: str, searched_file: str
+) -> bytes:
+    """Encode a new run for the Lua write script.
+
+    Args:
+        new: The run.
+        nonce: A value that lets the script recognize a retry.
+        default: The retention of a run that has none.
+        row_key: The key of the run's batch row, or "" if the run cannot be sealed.
+        searched_file: The file of a page in which the caller has not found the run, or "".
+    """
     claim = new.claim
     token, head, append_id = (
         (NO_OWNER, new.head, b"")
@@ -273,6 +295,8 @@ def admit_item(new: NewRun, nonce: bytes, default: Retention) -> bytes:
         new.label,
         (new.retention or default).encode(),
         *frame_list(_flat(new.blobs)),
+        row_key.encode(),
+        searched_file.encode(),
     )
     return Op.ADMIT + frame(fields)
 
@@ -293,7 +317,7 @@ def answer_of(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreE
             f"The store at {url} rejected an append to run {entry.run_id!r}: {reply[1].decode()}",
             run_id=entry.run_id,
         )
-    return AppendAnswer(_REJECTIONS[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+    return AppendAnswer(_REJECTIONS[word], token_of(reply[1]), reply[2], reply[3] or GENESIS)
 
 
 def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
@@ -317,7 +341,7 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
     _, token, index, head, status, admission, outcome, expired, size, *more = reply
     if more and (pointer := ArchivePointer.decode(more[0])):
         return RunMeta(
-            _token(token),
+            token_of(token),
             pointer.record_count,
             head,
             "finished",
@@ -328,7 +352,7 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
             pointer,
         )
     return RunMeta(
-        _token(token),
+        token_of(token),
         index,
         head,
         status.decode(),
@@ -354,7 +378,8 @@ def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
     )
 
 
-def _token(packed: bytes) -> OwnerToken:
+def token_of(packed: bytes) -> OwnerToken:
+    """Decode an owner token as the server stores it."""
     epoch, _, owner = packed.decode().partition(":")
     return OwnerToken(int(epoch), owner) if epoch else NO_OWNER
 

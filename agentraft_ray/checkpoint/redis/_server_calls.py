@@ -87,7 +87,9 @@ class ServerCalls:
                 f"{address.max_connections}. That many connections are reserved for writes and "
                 "leases."
             )
-        self.shown_url = parse_url(address.url).url
+        target = parse_url(address.url)
+        self.shown_url = target.url
+        self.is_cluster = target.kind == "cluster"
         self._address = address
         self._keys = keys
         self._format = FormatMark(keys, self.shown_url)

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray._util.identity import check_run_id, check_run_ids, row_of_run
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.checkpoint._holds import sweep
@@ -55,7 +55,12 @@ from agentraft_ray.checkpoint._run_store import (
     in_round_trips,
     revoked,
 )
-from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange, TableReply
+from agentraft_ray.checkpoint._tables import (
+    BATCH_TABLE_PREFIX,
+    DOCUMENT_TABLE,
+    TableChange,
+    TableReply,
+)
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.memory import inbox_full
 from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule
@@ -72,6 +77,7 @@ from agentraft_ray.checkpoint.redis._file_erasure import (
     rewrite_server_files,
 )
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
+from agentraft_ray.checkpoint.redis._page_writer import PageWriter
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
     DUE_SWEEPS,
@@ -94,6 +100,7 @@ from agentraft_ray.checkpoint.redis._scripts import (
     meta_of,
     refused,
 )
+from agentraft_ray.checkpoint.redis._sealed_rows import SERIES_FIELD, SealedRows, lacks_rows
 from agentraft_ray.checkpoint.redis._server_calls import LoopState, ServerAddress, ServerCalls
 from agentraft_ray.errors import (
     ArchiveFileMissing,
@@ -335,8 +342,25 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         self._calls = calls = ServerCalls(address, self.keys, self.limits)
         self._index = RunIndex(calls, self.keys, self.metas)
         self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
+        self._sealed = SealedRows(calls, self.keys, self._archived)
         self._archiver = Archiver(
-            calls, self.keys, self._archived, self.metas, self.archive, self.limits.lease_ttl_s
+            calls,
+            self.keys,
+            self._archived,
+            self._sealed,
+            self.metas,
+            self.archive,
+            self.limits.lease_ttl_s,
+        )
+        self.pages = PageWriter(
+            calls,
+            self.keys,
+            self._archived,
+            self._archiver,
+            self._sealed,
+            self.metas,
+            self.archive,
+            self.check_archive_file,
         )
         self._schedule = ArchiveSchedule(
             self._archiver,
@@ -443,6 +467,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Return a block in which calls ignore `store_wait_s` while `condition` is true."""
         return self._calls.policy.without_deadline(condition)
 
+    async def check_archive_file(self, name: str) -> None:
+        """Raise `ArchiveFileMissing` unless the process that archives runs can read a file."""
+        await self._archived.run(self._archived.check_file, name)
+
     # --- Writing ---
 
     async def _check_writer(self, *, records: bool = True) -> None:
@@ -454,31 +482,64 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Create several runs, and return the result or error for each in order."""
         if not admissions:
             return []
-        run_ids = [check_run_id(new.run_id) for new in admissions]
+        check_run_ids([new.run_id for new in admissions])
         try:
             await self._check_writer()
+            return await self._admit(admissions, {})
         except StoreError as error:
             return [copy(error) for _ in admissions]
+
+    async def _admit(
+        self, admissions: Sequence[NewRun], searched: Mapping[str, str]
+    ) -> list[Admission | StoreError]:
+        """Create runs, given the file of a page in which each run has not been found, if any."""
         state = await self._calls.loop_state()
-        nonces = secrets.token_bytes(8 * len(admissions))
-        items = [
-            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8], self.retention)
-            for at, new in enumerate(admissions)
-        ]
-        write = Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
-        try:
-            replies = await self._submit_admissions(state, write, admissions)
-        except StoreError as error:
-            return [copy(error) for _ in admissions]
-        pairs = zip(admissions, replies, strict=True)
+        replies = await self._submit_admissions(state, admissions, searched)
+        pairs = list(zip(admissions, replies, strict=True))
+        sealed = [new for new, reply in pairs if reply == [b"sealed"]]
+        answers = iter(await self._admit_to_sealed_rows(sealed) if sealed else ())
         return [
-            Admission(True, new.meta()) if reply == 1 else self._admitted(state, new.run_id, reply)
+            next(answers) if reply == [b"sealed"] else self._admitted(state, new, reply)
             for new, reply in pairs
         ]
 
+    async def _admit_to_sealed_rows(
+        self, admissions: Sequence[NewRun]
+    ) -> list[Admission | StoreError]:
+        """Create the runs that the pages of their rows lack."""
+        answers: dict[str, Admission | StoreError] = {}
+        searched = {}
+        try:
+            lookups = await self._sealed.find([new.run_id for new in admissions])
+            for run_id, lookup in lookups.items():
+                if isinstance(lookup, StoreError):
+                    answers[run_id] = copy(lookup)
+                elif lookup.run is not None:
+                    answers[run_id] = Admission(False, lookup.run.meta())
+                else:
+                    searched[run_id] = lookup.file
+            absent = [new for new in admissions if new.run_id not in answers]
+            created = iter(await self._admit(absent, searched) if absent else ())
+        except StoreError as error:
+            return [copy(error) for _ in admissions]
+        return [answers.get(new.run_id) or next(created) for new in admissions]
+
     async def _submit_admissions(
-        self, state: LoopState, write: Write, admissions: Sequence[NewRun]
+        self, state: LoopState, admissions: Sequence[NewRun], searched: Mapping[str, str]
     ) -> list[Any]:
+        nonces = secrets.token_bytes(8 * len(admissions))
+        items = []
+        keys = []
+        for at, new in enumerate(admissions):
+            batch, row_key = (None if self._calls.is_cluster else row_of_run(new.run_id)) or (
+                "",
+                "",
+            )
+            nonce = new.nonce or nonces[8 * at : 8 * at + 8]
+            file = searched.get(new.run_id, "")
+            items.append(admit_item(new, nonce, self.retention, row_key, file))
+            keys.append((*self.keys.run(new.run_id), *(self.keys.batch(batch) if batch else ())))
+        write = Write(Op.ADMIT, [new.run_id for new in admissions], items, keys)
         held = {
             new.run_id: new.retention.log_s
             for new in admissions
@@ -491,7 +552,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         await self.schedule_sweeps(held)
         return await state.writer.submit_all(write)
 
-    def _admitted(self, state: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
+    def _admitted(self, state: LoopState, new: NewRun, reply: Any) -> Admission | StoreError:
+        if reply == 1:
+            return Admission(True, new.meta())
+        run_id = new.run_id
         try:
             answer = admission_of(run_id, _raised(reply), self._calls.shown_url)
         except StoreError as error:
@@ -506,12 +570,27 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Perform several appends, and return the outcome or error for each in order."""
         answers = await self._send_appends(entries)
         for position, entry in enumerate(entries):
-            if entry.reopens:
-                try:
+            try:
+                answer = answers[position]
+                if _is_missing(answer):
+                    answers[position] = await self._answer_from_page(entry, answer)
+                if entry.reopens:
                     answers[position] = await self._reopen_archived(entry, answers[position])
-                except StoreError as error:
-                    answers[position] = error
+            except StoreError as error:
+                answers[position] = error
         return answers
+
+    async def _answer_from_page(
+        self, entry: AppendEntry, answer: AppendAnswer | StoreError
+    ) -> AppendAnswer | StoreError:
+        """Return the answer that a missing run's tombstone would give, if the run is sealed."""
+        while _is_missing(answer) and (lookup := await self._sealed.find_one(entry.run_id)):
+            if lookup.run is not None:
+                return lookup.run.answer(entry)
+            if lookup.file:
+                break
+            [answer] = await self._send_appends([entry])  # The run has just left its page.
+        return answer
 
     async def _reopen_archived(
         self, entry: AppendEntry, answer: AppendAnswer | StoreError
@@ -523,9 +602,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             meta = await self.meta(entry.run_id)
             if meta is None or meta.expired:
                 return answer
-            if meta.archived is not None:
-                await self._archived.restore(entry.run_id, meta.archived)
+            await self._sealed.release(entry.run_id)
+            if pointer := await self._archived.pointer(entry.run_id):
+                await self._archived.restore(entry.run_id, pointer)
             [answer] = await self._send_appends([entry])
+            answer = await self._answer_from_page(entry, answer)
         if isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.FINISHED:
             raise StoreUnavailable(
                 f"Run {entry.run_id!r} was archived again before it could be reopened. Try again.",
@@ -660,6 +741,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         await self._check_writer(records=False)
         state = await self._calls.loop_state()
         keys = self.keys.run(check_run_id(run_id))
+        await self._sealed.release(run_id)
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer = None
         is_last = False
@@ -707,7 +789,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         with _searching_files():
             # An archiver that has read the runs before their erasure must finish its file first.
             async with self._archiver.turn():
-                remaining = await erase_archived(self._archived, run_ids, dry_run=dry_run)
+                remaining = await erase_archived(
+                    self._archived, self._archiver, run_ids, dry_run=dry_run
+                )
                 if self.directory is None:
                     remaining.append(
                         f"The files of the server {self._calls.shown_url} and its replicas, until "
@@ -738,6 +822,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         try:
             async with self._archiver.turn():
                 await sweep(self)
+                await self._archiver.discard_unswitched(older_than_s=0)
                 await self._archiver.delete_expired()
                 await self._archiver.purge_held()
                 return await self._archiver.archive(older_than_s)
@@ -769,7 +854,24 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         found: dict[str, RunMeta | StoreError | None] = {}
         for part in await asyncio.gather(*map(self._metas, parts)):
             found |= part
+        if missing := [run_id for run_id, meta in found.items() if meta is None]:
+            found |= await self._sealed_metas(missing)
         return [found[run_id] for run_id in run_ids]
+
+    async def _sealed_metas(self, run_ids: Sequence[str]) -> dict[str, RunMeta | StoreError | None]:
+        try:
+            lookups = await self._sealed.find(run_ids)
+        except StoreError as error:
+            return dict.fromkeys(run_ids, error)
+        found: dict[str, RunMeta | StoreError | None] = {}
+        for run_id, lookup in lookups.items():
+            if isinstance(lookup, StoreError):
+                found[run_id] = lookup
+            elif lookup.run is not None:
+                found[run_id] = lookup.run.meta()
+            elif not lookup.file:  # The run has just left its page.
+                [found[run_id]] = await self.metas([run_id])
+        return found
 
     async def _metas(self, run_ids: Sequence[str]) -> dict[str, RunMeta | StoreError | None]:
         keys = [key for run_id in run_ids for key in self.keys.core(run_id)]
@@ -896,12 +998,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         The read is retried if the run is restored and its file deleted in the meantime.
         """
         while not (found := await self._calls.read(on_server, key)):
-            if (pointer := await self._archived.pointer(run_id)) is None:
+            if (pointer := await self._sealed.pointer(run_id)) is None:
                 return await self._calls.read(on_server, key)
             try:
                 return await self._archived.run(in_archive, pointer)
             except ArchiveFileMissing:
-                if await self._archived.pointer(run_id) == pointer:
+                if await self._sealed.pointer(run_id) == pointer:
                     raise
         return found
 
@@ -913,12 +1015,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         in_archive: Callable[[ArchivePointer], T],
     ) -> T:
         while not (found := self._calls.read_blocking(on_server, key)):
-            if (pointer := self._archived.pointer_blocking(run_id)) is None:
+            if (pointer := self._sealed.pointer_blocking(run_id)) is None:
                 return self._calls.read_blocking(on_server, key)
             try:
                 return in_archive(pointer)
             except ArchiveFileMissing:
-                if self._archived.pointer_blocking(run_id) == pointer:
+                if self._sealed.pointer_blocking(run_id) == pointer:
                     raise
         return found
 
@@ -1106,9 +1208,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         keys = list(map(self.keys.core, run_ids))
         write = Write(Op.LIFETIME, run_ids, [Op.LIFETIME] * len(keys), keys)
         found = {}
+        missing = []
         for run_id, reply in zip(
             run_ids, map(_raised, await state.writer.submit_all(write)), strict=True
         ):
+            if not reply:
+                missing.append(run_id)
             if not reply or reply[0] == b"foreign":
                 continue
             if reply[0] == b"error":
@@ -1116,6 +1221,19 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             has_log, age_ms, recorded = reply
             age_s = None if age_ms < 0 else age_ms / 1000
             found[run_id] = Lifetime(Retention.decode(recorded), age_s, bool(has_log))
+        return found | await self._sealed_lifetimes(missing)
+
+    async def _sealed_lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        found = {}
+        if lookups := await self._sealed.find(run_ids):
+            seconds, micros = await self._calls.read(lambda client: client.time(), "")
+            for run_id, lookup in lookups.items():
+                if isinstance(lookup, StoreError):
+                    raise lookup
+                if lookup.run is not None:
+                    found[run_id] = lookup.run.lifetime(seconds + micros / 1_000_000)
+                elif not lookup.file:  # The run has just left its page.
+                    found |= await self.lifetimes([run_id])
         return found
 
     async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
@@ -1161,9 +1279,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             fields: The non-empty names of the fields to read.
         """
         key = self.keys.table(check_run_id(name))
-        version, *values = await self._calls.read(
-            lambda client: client.hmget(key, ["", *fields]), key
+        series, version, *values = await self._calls.read(
+            lambda client: client.hmget(key, [SERIES_FIELD, "", *fields]), key
         )
+        if series and name.startswith(BATCH_TABLE_PREFIX) and lacks_rows(fields, values):
+            batch = name.removeprefix(BATCH_TABLE_PREFIX)
+            version, *values = await self._sealed.read_table(batch, ["", *fields])
         return version or b"", values
 
     async def change_table(self, name: str, change: TableChange) -> TableReply:
@@ -1181,13 +1302,17 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             fields += frame_list([part for key in values for part in (key.encode(), values[key])])
         for counters in (change.ceilings, change.increments):
             fields += frame_list([str(part).encode() for pair in counters for part in pair])
-        reply = await state.writer.submit(
-            one_write(Op.CHANGE, check_run_id(name), fields, (self.keys.table(name),))
-        )
-        assert isinstance(reply, list)
-        if isinstance(reply[0], bytes):
-            raise refused(f"table {name}", reply, self._calls.shown_url)
-        return TableReply(bool(reply[0]), reply[1], reply[2])
+        batch = name.removeprefix(BATCH_TABLE_PREFIX)
+        while True:
+            reply = await state.writer.submit(
+                one_write(Op.CHANGE, check_run_id(name), fields, (self.keys.table(name),))
+            )
+            assert isinstance(reply, list)
+            if isinstance(reply[0], bytes):
+                raise refused(f"table {name}", reply, self._calls.shown_url)
+            is_applied, version, journal, *may_be_sealed = reply
+            if not (may_be_sealed and await self._sealed.restore_entries(batch, change.expected)):
+                return TableReply(bool(is_applied), version, journal)
 
     async def table_fields(self, name: str, prefix: str) -> list[str]:
         """Return the names of a table's fields that have a prefix.
@@ -1238,6 +1363,10 @@ def _searching_files() -> Iterator[None]:
             f"The erasure is incomplete, because a file is not accessible: {error}. Fix the cause, "
             "and erase again."
         ) from error
+
+
+def _is_missing(answer: AppendAnswer | StoreError) -> bool:
+    return isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.MISSING
 
 
 def _claimed_from(entry: AppendEntry) -> str:

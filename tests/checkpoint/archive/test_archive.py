@@ -311,7 +311,7 @@ async def test_crash_leaves_no_duplicates(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "point",
-    [(Archiver, "_export"), (Archiver, "_complete"), (Catalog, "publish")],
+    [(Archiver, "export"), (Archiver, "_complete"), (Catalog, "publish")],
     ids=lambda point: point[1],
 )
 async def test_run_retried_during_archiving_can_be_resumed(

@@ -163,8 +163,8 @@ async def test_expired_files_are_deleted_while_writes_fail(
     expired = tmp_path / "agentraft" / "20200101T000000Z-1600000000-00000000-v5.parquet"
     expired.parent.mkdir()
     expired.touch()
-    monkeypatch.setattr(Backlog, "is_due", lambda *_: True)
-    monkeypatch.setattr(Archiver, "archive", lambda *_: (tmp_path / "missing").read_bytes())
+    monkeypatch.setattr(Backlog, "is_due", lambda *_, **__: True)
+    monkeypatch.setattr(Archiver, "archive", lambda *_, **__: (tmp_path / "missing").read_bytes())
     monkeypatch.setattr("agentraft_ray.checkpoint.redis._archive_schedule._SMALL_FILE_WAIT_S", 0)
     store = RedisCheckpointStore(server.url, archive=tmp_path)
     await store.renew_lease("owner", 10)

@@ -12,7 +12,10 @@
 --   expected token, committed steps (four bytes, signed), index (four bytes), append id, head, new
 --   head, number of records (four bytes), records. If wide: outcome, blobs, needed blobs, taken
 --   commands.
--- - ADMIT: admission, records, head, nonce, owner token, append id, label, retention, blobs.
+-- - ADMIT: admission, records, head, nonce, owner token, append id, label, retention, blobs, the
+--   key of a batch row or '', and the file of its page that lacks the run. With a row's key, the
+--   item has two more keys: the batch's table and its index of sealed rows. Returns {'sealed'} if
+--   the row's page has another file, which may contain the run.
 -- - PUSH: command id, body, nonce. The nonce distinguishes a retry from another command with the
 --   same id.
 -- - DELETE: the pointer of an archived run, or ''.
@@ -23,7 +26,7 @@
 -- - LIST: the entries to add and the entries to remove. Its only key is the index of waits.
 -- - CHANGE: consumed, appended, TTL in seconds or 0, and four lists of alternating fields and
 --   values: expected, values, ceilings, increments (see `TableChange`). Its only key is the table.
---   Returns {applied, version, journal}.
+--   Returns {applied, version, journal}, plus 1 if an expected field may be sealed.
 -- - SCHEDULE: a list of alternating names and delays in ms, or '' to remove the name. Its only key
 --   is the schedule of sweeps.
 -- - HOLD: the new retention of an unfinished run. It has the keys of META.
@@ -39,11 +42,11 @@
 -- an archived run, plus {retention, finish time} unless the run was erased. Without the index, an
 -- APPEND that finishes a run returns 2 plus the milliseconds until its log expires.
 --
--- This file is appended to index_functions.lua.
+-- This file is appended to index_functions.lua and page_functions.lua.
 
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[5] == '1', {'open', 'parked', 'finished'}
 local LONGEST_MS, INBOX_MAX = ARGV[1], tonumber(ARGV[2])
-local NO_OWNER, NOTHING = '0:', {}
+local NO_OWNER, NOTHING, DERIVED_BYTES = '0:', {}, 8192
 local items, cursor = ARGV[4], 1
 local unpack_fields, byte, format, call, try =
   struct.unpack, string.byte, string.format, redis.call, redis.pcall
@@ -282,11 +285,21 @@ local function append()
   return 1
 end
 
+-- The table's field `d<key>` lists the forks and children of a row, which are sealed with it.
+-- The archiver moves any runs that do not fit.
+local function list_derived(batch, row, id)
+  if string.sub(id, -#row) == row or try('HEXISTS', batch, 'head') ~= 1 then return end
+  local listed = call('HGET', batch, 'd' .. row) or ''
+  if #listed < DERIVED_BYTES then call('HSET', batch, 'd' .. row, listed .. ' ' .. id) end
+end
+
 local function admit()
   local at = take_keys(6)
   local admission, records, head, nonce, token, append_id =
     take(), take_list(), take(), take(), take(), take()
   local label, retention, blobs = take(), take(), take_list()
+  local row, searched = take(), take()
+  local batch_at = row ~= '' and take_keys(2)
   if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
     local present = describe(at, 0)
     if present[1] ~= 'missing' then
@@ -295,6 +308,14 @@ local function admit()
     end
     local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
     if problem then return problem end
+  end
+  if batch_at then
+    local problem = foreign(KEYS[batch_at + 1], 'hash')
+    if problem then return problem end
+    local series, number = find_key(KEYS[batch_at + 1], row)
+    if series and page_state(KEYS[batch_at + 1], series, number) ~= searched then
+      return {'sealed'}
+    end
   end
   if HAS_INDEX then
     local problem = foreign(OPEN, 'zset')
@@ -306,6 +327,7 @@ local function admit()
   call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head,
     'size', size, 'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label,
     'retention', retention)
+  if batch_at then list_derived(KEYS[batch_at], row, run_id(at)) end
   return 1
 end
 
@@ -396,12 +418,15 @@ local function meta() return describe(take_keys(3), 0) end
 local function change()
   local key, consumed, appended, ttl_s = KEYS[take_keys(1)], take(), take(), take()
   local expected, values, ceilings, increments = take_list(), take_list(), take_list(), take_list()
-  local found = try('HMGET', key, '', '+')
+  local found = try('HMGET', key, '', '+', 'pages')
   if found.err then return failed(found.err, key) end
   local version, journal = found[1] or '', found[2] or ''
   local holds = string.sub(journal, 1, #consumed) == consumed
-  for i = 1, #expected, 2 do
-    holds = holds and (call('HGET', key, expected[i]) or '') == expected[i + 1]
+  for i = 1, holds and #expected or 0, 2 do
+    local value = call('HGET', key, expected[i])
+    if not value and found[3] and expected[i + 1] ~= '' then return {0, version, journal, 1} end
+    holds = (value or '') == expected[i + 1]
+    if not holds then break end
   end
   for i = 1, #ceilings, 2 do
     holds = holds and tonumber(call('HGET', key, ceilings[i]) or 0) <= tonumber(ceilings[i + 1])

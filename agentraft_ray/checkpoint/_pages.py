@@ -1,0 +1,94 @@
+"""The interface of a store that moves the finished rows of batches to its archive.
+
+A page has the rows at 1,024 consecutive positions. Sealing it moves some of their entries and runs
+to one file. All methods of the `RunStore` behave as before, so only the code that seals pages or
+deletes them uses this interface. See decision 0179.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+__all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore"]
+
+PAGE_ROWS = 1_024
+PAGE_SWEEP = "page:"  # The prefix of a page's name in the schedule of sweeps.
+
+
+class PageId(NamedTuple):
+    """The identity of a page. `series` distinguishes the batches that have had the same name."""
+
+    batch: str
+    series: int
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.batch}:{self.series}:{self.number}"
+
+    @classmethod
+    def parse(cls, text: str) -> PageId:
+        """Return the id with this text form."""
+        batch, series, number = text.split(":")
+        return cls(batch, int(series), int(number))
+
+
+class OpenRows(NamedTuple):
+    """The rows of a page whose entries are on the server, as of one moment.
+
+    Attributes:
+        state: An opaque value that changes whenever a row enters or leaves the page's file.
+        retention: The encoded `Retention` of the batch.
+        entries: The stored entries by position.
+    """
+
+    page: PageId
+    state: bytes
+    retention: bytes
+    entries: dict[int, bytes]
+
+
+class PageStore(Protocol):
+    """The sealed pages of one store. Methods raise `StoreError` if the server or archive fails."""
+
+    async def can_seal(self) -> bool:
+        """Return True if this process has an archive to which it may write pages."""
+
+    async def enable(self, batch: str) -> None:
+        """Make the archiver leave the runs of a batch's succeeded rows to their pages."""
+
+    async def open_rows(self, batch: str, number: int) -> OpenRows | None:
+        """Return the rows of a page that are not sealed, or None before `enable`."""
+
+    async def seal(self, rows: OpenRows, keys: Mapping[int, str]) -> bool:
+        """Move rows and their finished runs to the page's file, unless any of them has changed.
+
+        Args:
+            rows: The result of `open_rows`.
+            keys: The key of each row to move, by position.
+
+        Returns:
+            True if all these rows were moved. Otherwise, read the open rows and seal them again.
+        """
+
+    async def is_nearly_full(self) -> bool:
+        """Return True if the server has too little memory for further finished rows."""
+
+    async def containing(self, run_ids: Sequence[str]) -> dict[str, PageId]:
+        """Return the page of each sealed run."""
+
+    async def has_batch(self, page: PageId) -> bool:
+        """Return True if the batch of a page still exists."""
+
+    async def run_ids(self, page: PageId) -> list[str]:
+        """Return the ids of the runs that are sealed in a page."""
+
+    async def delete_logs(self, page: PageId) -> bool:
+        """Delete the logs and entries of a page whose batch is gone, but keep its ids reserved.
+
+        Returns:
+            False if they remain in a file that only another process may change.
+        """
+
+    async def delete(self, page: PageId) -> None:
+        """Delete a page whose batch is gone, and release the ids of its runs."""

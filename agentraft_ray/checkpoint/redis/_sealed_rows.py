@@ -1,0 +1,297 @@
+"""Reading the rows and runs of sealed pages, and bringing them back to the Redis server.
+
+A value on the server hides the value in a page's file. A file is replaced when its page is sealed
+again, so a reader that finds it missing repeats its lookup.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from agentraft_ray._util.identity import GENESIS, row_of_run
+from agentraft_ray.checkpoint._archive.files import IndexRow, RunEnd
+from agentraft_ray.checkpoint._pages import PageId
+from agentraft_ray.checkpoint._retention import Lifetime, Retention
+from agentraft_ray.checkpoint._run_store import (
+    AnswerKind,
+    AppendAnswer,
+    AppendEntry,
+    ArchivePointer,
+    RunMeta,
+)
+from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns
+from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, lua, token_of
+from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
+from agentraft_ray.errors import ArchiveFileMissing, StoreError
+
+__all__ = ["SERIES_FIELD", "Lookup", "SealedRows", "SealedRun", "lacks_rows"]
+
+SERIES_FIELD = "pages"
+"""The field of a batch's table that has the series of its pages, once sealing is enabled."""
+
+_ROW_FIELD = re.compile(r"r\d+|k[0-9a-f]{24}")
+_EXPIRED = b"expired"
+_CHUNK_RUNS = 500
+_FIND = lua("page_functions", "page_find")
+_RELEASE = lua("index_functions", "catalog_functions", "page_functions", "page_release")
+
+
+def lacks_rows(fields: Sequence[str], values: Sequence[bytes | None]) -> bool:
+    """Return True if a field that a batch's table lacks is the entry or the key of a row."""
+    pairs = zip(fields, values, strict=True)
+    return any(value is None and _ROW_FIELD.fullmatch(field) for field, value in pairs)
+
+
+class SealedRun(NamedTuple):
+    """A run in the file of a page. `has_log` is False once the page's logs have expired."""
+
+    page: PageId
+    pointer: ArchivePointer
+    row: IndexRow
+    end: RunEnd
+    has_log: bool
+
+    def meta(self) -> RunMeta:
+        """Return the metadata that the run would have as an archived run."""
+        row = self.row
+        token = token_of(self.end.token)
+        admission = self.end.admission
+        if not self.has_log:
+            return RunMeta(token, 0, GENESIS, "finished", admission, row.outcome, True)
+        return RunMeta(
+            token,
+            row.record_count,
+            row.head,
+            "finished",
+            admission,
+            row.outcome,
+            size_bytes=row.size_bytes,
+            archived=self.pointer,
+        )
+
+    def answer(self, entry: AppendEntry) -> AppendAnswer:
+        """Return the answer to an append. Only the repetition of the last append succeeds."""
+        token = token_of(self.end.token)
+        if (token, self.end.append_id) == (entry.token, entry.append_id):
+            index = entry.index + len(entry.records)
+            return AppendAnswer(AnswerKind.APPENDED, token, index, entry.new_head)
+        is_owner = token == (entry.claim or entry.token)
+        kind = AnswerKind.FINISHED if is_owner else AnswerKind.FENCED
+        return AppendAnswer(kind, token, 0, self.meta().head)
+
+    def lifetime(self, now_s: float) -> Lifetime:
+        """Return the run's retention, and its age at a time of the server's clock."""
+        age_s = max(0.0, now_s - self.row.finished_us / 1_000_000)
+        return Lifetime(Retention.decode(self.end.retention), age_s, self.has_log)
+
+
+class Lookup(NamedTuple):
+    """The result of a search for a run of a row that has been sealed.
+
+    Attributes:
+        file: The file that was searched, or "" if the run is on the server.
+        run: The run, or None if it is not in that file.
+    """
+
+    file: str = ""
+    run: SealedRun | None = None
+
+
+class SealedRows:
+    """The reader of a store's sealed pages. A Redis Cluster has none.
+
+    Its methods raise the errors of `ArchivedRuns` if a page cannot be read.
+    """
+
+    def __init__(self, calls: ServerCalls, keys: Keys, archived: ArchivedRuns) -> None:
+        self._calls = calls
+        self._keys = keys
+        self._archived = archived
+
+    # --- Entries ---
+
+    async def read_table(self, batch: str, fields: Sequence[str]) -> list[bytes | None]:
+        """Atomically read fields of a batch's table, including those of sealed rows."""
+        return (await self._read_fields(batch, fields))[0]
+
+    async def _read_fields(
+        self, batch: str, fields: Sequence[str]
+    ) -> tuple[list[bytes | None], dict[str, str]]:
+        """Return the value of each field, and the file of each field that is sealed."""
+        missing = None
+        while True:
+            arguments = ("read", *fields)
+            replies = await self._calls.run_script(PAGE_TABLE, self._keys.batch(batch), arguments)
+            files = {
+                field: reply[0].decode()
+                for field, reply in zip(fields, replies, strict=True)
+                if isinstance(reply, list)
+            }
+            if missing is not None and missing.file in files.values():
+                raise missing
+            try:
+                entries = await self._archived.run(self._entries, files) if files else {}
+            except ArchiveFileMissing as error:
+                missing = error
+            else:
+                return [*map(entries.get, fields, replies)], files
+
+    def _entries(self, files: Mapping[str, str]) -> dict[str, bytes | None]:
+        """Read the entry of each field from its file, opening each file once."""
+        entries = {}
+        for field in sorted(files, key=files.__getitem__):
+            row = self._archived.page_rows(files[field]).get(int(field[1:]))
+            entries[field] = None if row is None else row.entry
+        return entries
+
+    async def restore_entries(self, batch: str, expected: Mapping[str, bytes]) -> bool:
+        """Bring sealed entries back to the table, or return False if a field has another value."""
+        fields = list(expected)
+        values, files = await self._read_fields(batch, fields)
+        if [value or b"" for value in values] != list(expected.values()):
+            return False
+        entries = (
+            part for field, file in files.items() for part in (field[1:], file, expected[field])
+        )
+        await self._calls.write_script(PAGE_TABLE, self._keys.batch(batch), ("restore", *entries))
+        return True
+
+    async def awaiting(self, run_ids: Sequence[str]) -> set[str]:
+        """Return the runs whose rows are expected to be sealed."""
+        found = set()
+        for batch, keys in self._by_batch(run_ids).items():
+            arguments = ("awaiting", *keys.values())
+            replies = await self._calls.run_script(PAGE_TABLE, self._keys.batch(batch), arguments)
+            found |= {run_id for run_id, reply in zip(keys, replies, strict=True) if reply}
+        return found
+
+    # --- Runs ---
+
+    def _by_batch(self, run_ids: Sequence[str]) -> dict[str, dict[str, str]]:
+        """Return the row's key of each run that may be sealed, by batch."""
+        batches = defaultdict[str, dict[str, str]](dict)
+        if not self._calls.is_cluster:
+            for run_id in run_ids:
+                if row := row_of_run(run_id):
+                    batches[row[0]][run_id] = row[1]
+        return batches
+
+    def _search(self, batch: str, keys: Mapping[str, str]) -> tuple[list[str], list[str]]:
+        """Return the keys and the arguments of the script that finds runs."""
+        script_keys = [self._keys.catalog, self._keys.sealed(batch)]
+        for run_id in keys:
+            meta, _, tombstone = self._keys.core(run_id)
+            script_keys += (meta, tombstone)
+        return script_keys, [part for pair in keys.items() for part in pair]
+
+    async def find(self, run_ids: Sequence[str]) -> dict[str, Lookup | StoreError]:
+        """Search the pages for runs that were not on the server, omitting those without a page."""
+        found: dict[str, Lookup | StoreError] = {}
+        for start in range(0, len(run_ids), _CHUNK_RUNS):
+            for batch, keys in self._by_batch(run_ids[start : start + _CHUNK_RUNS]).items():
+                found |= await self._find_in(batch, keys)
+        return found
+
+    async def _find_in(self, batch: str, keys: Mapping[str, str]) -> dict[str, Lookup | StoreError]:
+        found: dict[str, Lookup | StoreError] = {}
+        earlier: dict[str, Any] = {}
+        while keys:
+            replies = await self._calls.run_script(_FIND, *self._search(batch, keys))
+            places = {
+                run_id: reply
+                for run_id, reply in zip(keys, replies, strict=True)
+                if reply != earlier.get(run_id, 0)
+            }
+            for run_id in places:
+                found.pop(run_id, None)
+            if places:
+                found |= await self._archived.run(self._look_up, batch, places)
+            earlier = places
+            keys = {it: keys[it] for it in places if isinstance(found.get(it), ArchiveFileMissing)}
+        return found
+
+    def _find_blocking(self, run_id: str) -> Lookup | None:
+        """Like `find`, for one run and without an event loop. A damaged page raises its error."""
+        row = row_of_run(run_id)
+        if row is None or self._calls.is_cluster:
+            return None
+        keys, arguments = self._search(row[0], {run_id: row[1]})
+        found = earlier = None
+        while found is None or isinstance(found, ArchiveFileMissing):
+            [reply] = self._calls.read_blocking(
+                lambda client: client.eval(_FIND, len(keys), *keys, *arguments), keys[0]
+            )
+            if not reply:
+                return None
+            if reply == earlier:
+                break
+            earlier = reply
+            found = self._look_up(row[0], {run_id: reply})[run_id]
+        if isinstance(found, StoreError):
+            raise found
+        return found
+
+    def _look_up(self, batch: str, places: Mapping[str, Any]) -> dict[str, Lookup | StoreError]:
+        """Read the runs at the places that the script has returned, opening each file once."""
+        found: dict[str, Lookup | StoreError] = {}
+        by_file = defaultdict[str, list[str]](list)
+        for run_id, place in places.items():
+            if isinstance(place, list):
+                by_file[place[2].decode()].append(run_id)
+            elif place:
+                found[run_id] = Lookup()
+        for file, run_ids in by_file.items():
+            try:
+                index = self._archived.index(file)
+            except StoreError as error:
+                found |= dict.fromkeys(run_ids, error)
+                continue
+            for run_id in run_ids:
+                series, number, _, revision, has_left = places[run_id]
+                at = None if has_left else index.row_numbers.get(run_id)
+                run = None
+                if at is not None and (end := index.rows[at].end):
+                    row = index.rows[at]
+                    pointer = ArchivePointer(file, at, row.record_count, row.size_bytes)
+                    page = PageId(batch, series, number)
+                    run = SealedRun(page, pointer, row, end, revision != _EXPIRED)
+                found[run_id] = Lookup(file, run)
+        return found
+
+    async def find_one(self, run_id: str) -> Lookup | None:
+        """Like `find`, for one run. A damaged page raises its error."""
+        found = (await self.find([run_id])).get(run_id)
+        if isinstance(found, StoreError):
+            raise found
+        return found
+
+    async def pointer(self, run_id: str) -> ArchivePointer | None:
+        """Return the location of a sealed or archived run, or None if it has none."""
+        return _pointer_of(await self.find_one(run_id)) or await self._archived.pointer(run_id)
+
+    def pointer_blocking(self, run_id: str) -> ArchivePointer | None:
+        """Like `pointer`, without an event loop."""
+        return _pointer_of(self._find_blocking(run_id)) or self._archived.pointer_blocking(run_id)
+
+    async def release(self, run_id: str) -> None:
+        """Give a sealed run its own tombstone, so that it can be restored or deleted."""
+        while (found := await self.find_one(run_id)) and (run := found.run) and run.has_log:
+            meta, _, tombstone = self._keys.core(run_id)
+            keys = (self._keys.sealed(run.page.batch), self._keys.sweeps, meta, tombstone)
+            end = run.end
+            await self._archived.catalog.change(
+                _RELEASE,
+                found.file,
+                *(run.page.series, run.page.number, run_id),
+                *(end.admission, run.row.outcome, run.row.head, end.token, end.append_id),
+                *(run.pointer.encode(), end.retention, run.row.finished_us),
+                keys=keys,
+            )
+
+
+def _pointer_of(lookup: Lookup | None) -> ArchivePointer | None:
+    run = lookup and lookup.run
+    return run.pointer if run and run.has_log else None
