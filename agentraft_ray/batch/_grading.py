@@ -5,7 +5,9 @@ The grades are stored with the row, so that a report needs neither the pipeline 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -111,6 +113,13 @@ class Grader:
         if self.compare is None and (has_pipeline or new.own != entry.own):
             await self.table.update(entry.position, store)
         return new
+
+    async def all_graded(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Return `graded` of a chunk of rows, whose new grades share their writes."""
+        await self.table.sealer.keep_up()
+        pending = [entry for entry in entries if entry.right_answer() is not None]
+        graded = {it.position: it for it in await asyncio.gather(*map(self.graded, pending))}
+        return [graded.get(entry.position, entry) for entry in entries]
 
     async def is_wrong(self, entry: Entry) -> bool:
         """Return True if a row's own output or result is known to be wrong."""

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -294,6 +294,11 @@ class ArchivedRuns:
     def index(self, name: str) -> FileIndex:
         """Return the row index of an archive file."""
         return self._open(name)[1]
+
+    def cached_indexes(self, names: Collection[str]) -> dict[str, FileIndex] | None:
+        """Return the indexes of some files without blocking, or None unless all are cached."""
+        cached = self._indexes
+        return {name: cached[name][1] for name in names} if cached.keys() >= {*names} else None
 
     def page_content(self, name: str) -> PageContent:
         """Return the whole file of a page."""

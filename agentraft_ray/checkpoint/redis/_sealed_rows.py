@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, row_of_run
-from agentraft_ray.checkpoint._archive.files import IndexRow, RunEnd
+from agentraft_ray.checkpoint._archive.files import FileIndex, IndexRow, RunEnd
 from agentraft_ray.checkpoint._pages import PageId
 from agentraft_ray.checkpoint._retention import Lifetime, Retention
 from agentraft_ray.checkpoint._run_store import (
@@ -207,8 +207,11 @@ class SealedRows:
             }
             for run_id in places:
                 found.pop(run_id, None)
-            if places:
-                found |= await self._archived.run(self._look_up, batch, places)
+            files = {place[2].decode() for place in places.values() if isinstance(place, list)}
+            if (cached := self._archived.cached_indexes(files)) is not None:
+                found |= _look_up(batch, places, cached.__getitem__)
+            else:
+                found |= await self._archived.run(_look_up, batch, places, self._archived.index)
             earlier = places
             keys = {it: keys[it] for it in places if isinstance(found.get(it), ArchiveFileMissing)}
         return found
@@ -229,36 +232,9 @@ class SealedRows:
             if reply == earlier:
                 break
             earlier = reply
-            found = self._look_up(row[0], {run_id: reply})[run_id]
+            found = _look_up(row[0], {run_id: reply}, self._archived.index)[run_id]
         if isinstance(found, StoreError):
             raise found
-        return found
-
-    def _look_up(self, batch: str, places: Mapping[str, Any]) -> dict[str, Lookup | StoreError]:
-        """Read the runs at the places that the script has returned, opening each file once."""
-        found: dict[str, Lookup | StoreError] = {}
-        by_file = defaultdict[str, list[str]](list)
-        for run_id, place in places.items():
-            if isinstance(place, list):
-                by_file[place[2].decode()].append(run_id)
-            elif place:
-                found[run_id] = Lookup()
-        for file, run_ids in by_file.items():
-            try:
-                index = self._archived.index(file)
-            except StoreError as error:
-                found |= dict.fromkeys(run_ids, error)
-                continue
-            for run_id in run_ids:
-                series, number, _, revision, has_left = places[run_id]
-                at = None if has_left else index.row_numbers.get(run_id)
-                run = None
-                if at is not None and (end := index.rows[at].end):
-                    row = index.rows[at]
-                    pointer = ArchivePointer(file, at, row.record_count, row.size_bytes)
-                    page = PageId(batch, series, number)
-                    run = SealedRun(page, pointer, row, end, revision != _EXPIRED)
-                found[run_id] = Lookup(file, run)
         return found
 
     async def find_one(self, run_id: str) -> Lookup | None:
@@ -295,3 +271,33 @@ class SealedRows:
 def _pointer_of(lookup: Lookup | None) -> ArchivePointer | None:
     run = lookup and lookup.run
     return run.pointer if run and run.has_log else None
+
+
+def _look_up(
+    batch: str, places: Mapping[str, Any], index_of: Callable[[str], FileIndex]
+) -> dict[str, Lookup | StoreError]:
+    """Read the runs at the places that the script has returned, opening each file once."""
+    found: dict[str, Lookup | StoreError] = {}
+    by_file = defaultdict[str, list[str]](list)
+    for run_id, place in places.items():
+        if isinstance(place, list):
+            by_file[place[2].decode()].append(run_id)
+        elif place:
+            found[run_id] = Lookup()
+    for file, run_ids in by_file.items():
+        try:
+            index = index_of(file)
+        except StoreError as error:
+            found |= dict.fromkeys(run_ids, error)
+            continue
+        for run_id in run_ids:
+            series, number, _, revision, has_left = places[run_id]
+            at = None if has_left else index.row_numbers.get(run_id)
+            run = None
+            if at is not None and (end := index.rows[at].end):
+                row = index.rows[at]
+                pointer = ArchivePointer(file, at, row.record_count, row.size_bytes)
+                page = PageId(batch, series, number)
+                run = SealedRun(page, pointer, row, end, revision != _EXPIRED)
+            found[run_id] = Lookup(file, run)
+    return found

@@ -33,6 +33,7 @@ from benchmarks.performance.batch.work import HELD, PAID, PERIOD
 
 _PIPELINE = "benchmarks.performance.batch.work:orders"
 _MAX_DRIVER_MIB = 600
+_MAX_STORE_MB = {"peak MB of the store's data": 300, "final MB of the store's data": 100}
 _MAX_GROWTH = 1.2
 _MIN_TIMED_ROWS = 100_000  # With fewer rows, a tenth is too short to judge.
 _CONCURRENCY = 500  # By default, a batch with effects stays at 100.
@@ -143,7 +144,10 @@ def _measure(cluster: Cluster, directory: Path, rows: int) -> Iterator[tuple[str
         for role in ("coordinator", "worker"):
             yield f"peak MiB of a {role}", max(map(peak_rss_bytes, _pids(cluster, role))) / 2**20
         yield "peak MiB of the store", peak_rss_bytes(store_pid) / 2**20
-        yield "store bytes per row", server.info("memory")["used_memory"] / rows
+        memory = server.info("memory")
+        yield "peak MB of the store's data", memory["used_memory_peak"] / 1e6
+        yield "final MB of the store's data", memory["used_memory"] / 1e6
+        yield "store bytes per row", memory["used_memory"] / rows
     files = (directory / "archive").rglob("*")
     yield "archive bytes per row", sum(file.stat().st_size for file in files) / rows
 
@@ -190,6 +194,9 @@ def _run(directory: Path, rows: int, text_bytes: int) -> Results:
     problems = [f"There are {count:,} {name}." for name, count in violations.items() if count]
     if figures["peak MiB of a driver"] > _MAX_DRIVER_MIB:
         problems.append(f"A driver exceeded {_MAX_DRIVER_MIB} MiB.")
+    for name, limit_mb in _MAX_STORE_MB.items():
+        if figures[name] > limit_mb * max(1, rows / 1_000_000):
+            problems.append(f"The {name} exceeded {limit_mb} per million rows.")
     second, last = figures["CPU s of tenth 2"], figures["CPU s of tenth 10"]
     if rows >= _MIN_TIMED_ROWS and last > _MAX_GROWTH * second:
         problems.append(f"The last tenth cost {last / second:.2f} times the CPU of the second.")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from agentraft_ray import RedisCheckpointStore
+from tests.checkpoint.archive.runs import Open
 from tests.checkpoint.servers import TestServer, binaries, running
 
 
@@ -19,3 +23,21 @@ def shared_server() -> Iterator[TestServer]:
 def server(shared_server: TestServer) -> TestServer:
     shared_server.flush()
     return shared_server
+
+
+@pytest.fixture
+async def open_store(server: TestServer, tmp_path: Path) -> AsyncIterator[Open]:
+    stores = []
+
+    def open_store(url: str = server.url, **options: Any) -> RedisCheckpointStore:
+        stores.append(RedisCheckpointStore(url, **{"archive": tmp_path / "archive", **options}))
+        return stores[-1]
+
+    yield open_store
+    for store in stores:
+        await store.close()
+
+
+@pytest.fixture
+def store(open_store: Open) -> RedisCheckpointStore:
+    return open_store()

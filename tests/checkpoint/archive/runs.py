@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
+
+import pytest
 
 from agentraft_ray import Coordinator, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.client import Client, RunFilter
+
+Open = Callable[..., RedisCheckpointStore]
 
 LONG = "A sentence of a long report. " * 3_000  # stored as a blob
 broken: set[str] = set()
@@ -54,3 +59,29 @@ async def listed(client: Client, wanted: RunFilter | None = None, limit: int = 2
         found += [run.run_id for run in page.runs]
         if (after := page.next) is None:
             return found
+
+
+def before(
+    monkeypatch: pytest.MonkeyPatch,
+    owner: type,
+    method: str,
+    action: Callable[[], Awaitable[object]],
+) -> None:
+    """Run `action` before the next call of a coroutine method."""
+    original = getattr(owner, method)
+
+    async def patched(*args: Any, **kwargs: Any) -> Any:
+        monkeypatch.setattr(owner, method, original)
+        await action()
+        return await original(*args, **kwargs)
+
+    monkeypatch.setattr(owner, method, patched)
+
+
+class Crash(Exception):
+    """The end of a process. No code of the store handles it."""
+
+
+async def crash() -> None:
+    """Raise `Crash`."""
+    raise Crash

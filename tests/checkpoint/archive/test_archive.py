@@ -6,9 +6,7 @@ import asyncio
 import errno
 import shutil
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -40,32 +38,24 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.evaluation import evaluate
-from tests.checkpoint.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
+from tests.checkpoint.archive.runs import (
+    LONG,
+    PIPELINE,
+    Crash,
+    Open,
+    before,
+    coordinator,
+    crash,
+    finish,
+    listed,
+    task,
+)
 from tests.checkpoint.servers import TestServer, running_cluster
 from tests.conformance.stores import get_meta, until
 
 pytestmark = pytest.mark.server
 
-Open = Callable[..., RedisCheckpointStore]
 FAILED = RunFilter(frozenset({"failed"}))
-
-
-@pytest.fixture
-async def open_store(server: TestServer, tmp_path: Path) -> AsyncIterator[Open]:
-    stores = []
-
-    def open_store(url: str = server.url, **options: Any) -> RedisCheckpointStore:
-        stores.append(RedisCheckpointStore(url, **{"archive": tmp_path / "archive", **options}))
-        return stores[-1]
-
-    yield open_store
-    for store in stores:
-        await store.close()
-
-
-@pytest.fixture
-def store(open_store: Open) -> RedisCheckpointStore:
-    return open_store()
 
 
 def rows(location: Path | str) -> list[str]:
@@ -75,31 +65,6 @@ def rows(location: Path | str) -> list[str]:
 async def counts(store: RedisCheckpointStore) -> tuple[int, int]:
     found = await store.count_finished()
     return found["finished"], found["failed"]
-
-
-def before(
-    monkeypatch: pytest.MonkeyPatch,
-    owner: type,
-    method: str,
-    action: Callable[[], Awaitable[object]],
-) -> None:
-    """Run `action` before the next call of a coroutine method."""
-    original = getattr(owner, method)
-
-    async def patched(*args: Any, **kwargs: Any) -> Any:
-        monkeypatch.setattr(owner, method, original)
-        await action()
-        return await original(*args, **kwargs)
-
-    monkeypatch.setattr(owner, method, patched)
-
-
-class Crash(Exception):
-    pass
-
-
-async def crash() -> None:
-    raise Crash
 
 
 @pytest.mark.slow
