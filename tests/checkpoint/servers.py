@@ -217,5 +217,5 @@ def is_ours(keys: Keys, key: str) -> bool:
     return (
         head == keys.prefix
         and bool(inside)
-        and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
+        and suffix[1:] in {*RunKeys._fields, "saved", "table", "sealed", "barrier"}
     )

@@ -88,6 +88,12 @@ class BatchOperations(Machine):
     ) -> None:
         await self.world.command("run", mishap, has_input, allow=allow)
 
+    @operation(row=st.sampled_from("cd"))
+    async def stall_driver(self, row: str = "c") -> None:
+        """Add a row, and let another driver finish the batch before the first one continues."""
+        self.world.amounts.setdefault(row, 10)
+        await self.world.command("run", Mishap(stalls=True))
+
     @operation(rows=selections, has_input=st.booleans(), mishap=mishaps, allow=risks)
     async def retry_batch(
         self, rows: Any, has_input: bool = True, mishap: Mishap = CALM, allow: Any = ()

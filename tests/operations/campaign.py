@@ -24,7 +24,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from tests.checkpoint.servers import binaries, running
 from tests.operations.batch_machine import BatchOperations
 from tests.operations.blame_machine import BlameOperations
-from tests.operations.machine import Machine, Operations
+from tests.operations.machine import SEALS, Machine, Operations
 from tests.operations.mutants import BUGS
 from tests.operations.refusal_machine import RefusalOperations
 from tests.operations.rename_machine import RenameOperations
@@ -34,7 +34,7 @@ from tests.operations.rollbacks.new_checks import CheckOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
-STORES = ("memory", "valkey")
+STORES = ("memory", "valkey", "sealed")
 MACHINES = {
     "runs": Operations,
     "batches": BatchOperations,
@@ -45,6 +45,7 @@ MACHINES = {
     "rollbacks": RollbackOperations,
     "checks": CheckOperations,
 }
+WITH_BATCHES = ("batches", "reviews", "refusals", "renames", "blame", "checks")
 # The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
 _ROTATION = (*MACHINES, *["rollbacks"] * 6)
 _SEQUENCES_PER_SEED = 50
@@ -63,7 +64,8 @@ class Report:
 
 
 @contextmanager
-def _store_url(store: str) -> Iterator[str | None]:
+def store_url(store: str) -> Iterator[str | None]:
+    """Yield the URL of a new server, or None for the memory store."""
     if store == "memory":
         yield None
     else:
@@ -94,12 +96,12 @@ def search(
 
     @hypothesis.seed(seed)
     def machine() -> Machine:
-        state = MACHINES[subject](url, report.counts)
+        state = MACHINES[subject](url, report.counts, seals=store == "sealed")
         report.sequences.append(state.history)
         return state
 
     with (
-        _store_url(store) as url,
+        store_url(store) as url,
         BUGS[bug].planted() if bug else nullcontext(),
         # Otherwise most sequences are small variations of the previous sequence.
         patch.object(ConjectureRunner, "generate_mutations_from"),
@@ -118,9 +120,11 @@ def search(
     return report
 
 
-def spread(sequences: int, subject: str | None) -> list[tuple[str, int]]:
+def spread(sequences: int, subject: str | None, store: str | None = None) -> list[tuple[str, int]]:
     """Return the subject and the number of sequences of each seed."""
-    rotation = (subject,) if subject else _ROTATION
+    rotation = WITH_BATCHES if store == "sealed" else _ROTATION
+    if subject:
+        rotation = (subject,)
     subjects = rotation * math.ceil(sequences / (_SEQUENCES_PER_SEED * len(rotation)))
     return [
         (name, len(range(index, sequences, len(subjects))))
@@ -134,7 +138,10 @@ def spread(sequences: int, subject: str | None) -> list[tuple[str, int]]:
     "--seed", default=0, help=f"The first seed. Each gives up to {_SEQUENCES_PER_SEED} sequences."
 )
 @click.option(
-    "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
+    "--store",
+    type=click.Choice(STORES),
+    help="By default, every fifth seed uses Valkey. With sealed, every command on a batch "
+    "also seals its page.",
 )
 @click.option("--subject", type=click.Choice(list(MACHINES)), help="By default, seeds alternate.")
 @click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug.")
@@ -156,7 +163,7 @@ def main(
         import_module(f"tests.operations.routes.{framework}")
     gc.freeze()  # Otherwise every full collection walks through the frameworks' modules.
     gc.set_threshold(10_000)
-    subjects, sizes = zip(*spread(sequences, subject), strict=True)
+    subjects, sizes = zip(*spread(sequences, subject, store), strict=True)
     seeds = range(seed, seed + len(sizes))
     stores = [store or STORES[number % 5 == 3] for number in seeds]
     reports: list[Report] = []
@@ -174,6 +181,9 @@ def main(
         f"\n{len(ran):,} sequences ({len(set(ran)):,} distinct) in "
         f"{sum(report.cpu_s for report in reports):.0f} s of CPU; {failures} seeds failed"
     )
+    if store == "sealed":
+        print(f"{counts[SEALS]:,} pages were sealed")
+        raise SystemExit(bool(failures) or not counts[SEALS])
     print(f"{counts[ROLLBACKS]:,} sequences had {ROLLBACKS[1]}")
     is_full = subject is None and sequences >= _FULL_SIZE
     if is_full and counts[ROLLBACKS] < _MIN_ROLLBACK_SHARE * sequences:

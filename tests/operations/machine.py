@@ -9,9 +9,10 @@ import asyncio
 import functools
 import logging
 import uuid
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import ExitStack, aclosing
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import replace
+from tempfile import TemporaryDirectory
 from typing import Any, get_args
 from unittest.mock import patch
 
@@ -20,7 +21,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from agentraft_ray._worker.journal.execution import Backoff
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint._batches import sealing
+from agentraft_ray.checkpoint._pages import OpenRows
 from agentraft_ray.checkpoint._run_store import RunStore
+from agentraft_ray.checkpoint.redis._page_writer import PageWriter
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
 from tests.operations.lifetimes import SETTINGS
@@ -30,6 +34,7 @@ from tests.operations.routes import ROUTES
 from tests.operations.tickets import Code, Layout, Run
 from tests.operations.world import Counts, Reply, Trouble, World
 
+SEALS = ("outcome", "page sealed")
 _HUNG_S = 120
 _DELAYS = (
     "_worker.child_runs._POLL_S",
@@ -118,10 +123,33 @@ def operation(kind: Any = rule, /, **strategies: st.SearchStrategy[Any]) -> Any:
     return decorate
 
 
-class Machine(RuleBasedStateMachine):
-    """A sequence of operations on the memory store, or on the server at `url`."""
+@contextmanager
+def _forced_sealing(counts: Counts) -> Iterator[str]:
+    """Seal batches of any size, count the seals, and yield the folder of an archive."""
+    seal = PageWriter.seal
 
-    def __init__(self, url: str | None = None, counts: Counts | None = None) -> None:
+    async def counted(pages: PageWriter, rows: OpenRows, keys: Mapping[int, str]) -> bool:
+        is_sealed = await seal(pages, rows, keys)
+        counts[SEALS] += is_sealed
+        return is_sealed
+
+    with (
+        patch.object(sealing, "MIN_BATCH_ROWS", 1),
+        patch.object(PageWriter, "seal", counted),
+        TemporaryDirectory() as folder,
+    ):
+        yield folder
+
+
+class Machine(RuleBasedStateMachine):
+    """A sequence of operations on the memory store, or on the server at `url`.
+
+    With `seals`, the server has an archive, and each command on a batch seals its page.
+    """
+
+    def __init__(
+        self, url: str | None = None, counts: Counts | None = None, *, seals: bool = False
+    ) -> None:
         super().__init__()
         self.history: list[str] = []
         self.has_failed = False
@@ -132,12 +160,15 @@ class Machine(RuleBasedStateMachine):
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.CRITICAL)
         self._runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
-        store = (
-            InMemoryCheckpointStore()
-            if url is None
-            else RedisCheckpointStore(url, prefix=uuid.uuid4().hex, durability="trust-server")
-        )
-        self.world = self.create_world(store, Counts() if counts is None else counts)
+        counts = Counts() if counts is None else counts
+        store: RunStore = InMemoryCheckpointStore()
+        if url is not None:
+            archive = stack.enter_context(_forced_sealing(counts)) if seals else None
+            prefix = uuid.uuid4().hex
+            store = RedisCheckpointStore(
+                url, prefix=prefix, durability="trust-server", archive=archive
+            )
+        self.world = self.create_world(store, counts)
         stack.callback(lambda: self.wait(self.world.close()))
 
     def create_world(self, store: RunStore, counts: Counts) -> Any:

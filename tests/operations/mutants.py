@@ -33,6 +33,7 @@ from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log import inherited_decisions, lineage, reopening, traces
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
+from agentraft_ray.checkpoint.redis import _store
 from agentraft_ray.client._erasure import eraser, scope
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
@@ -53,6 +54,7 @@ class Mutant(NamedTuple):
     planted: Bug
     sequence: Sequence
     subject: str = "runs"
+    store: str = "memory"
 
 
 def paying(*amounts: int, route: str = "plain/direct", **options: Any) -> Code:
@@ -454,6 +456,13 @@ BUGS |= {
         planted((blame, "started_effects", always({}))),
         call("start", "step", "book", 1, None),
         "blame",
+    ),
+    "admission_ignores_sealed_rows": Mutant(
+        "twice",
+        planted((_store, "row_of_run", always(None))),
+        chain(call("start", Release()), call("stall_driver")),
+        "batches",
+        "sealed",
     ),
     "label_not_sent": in_review(
         "decision", (_corrections, "deliver", returns_later(0)), call("label", None)

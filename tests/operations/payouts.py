@@ -1,5 +1,6 @@
 """A batch of payouts whose input and code change, and the oracle's account of it."""
 
+import asyncio
 import csv
 import json
 from collections import defaultdict
@@ -21,7 +22,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, PlanRejected
 from agentraft_ray.verifier import CallableVerifier
 from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.oracle import require
-from tests.operations.process import Process
+from tests.operations.process import ADMISSION, Process
 from tests.operations.world import Counts
 
 CLASSES: dict[str, Callable[[str], Any]] = {
@@ -50,10 +51,14 @@ class Release:
 
 @dataclass(frozen=True)
 class Mishap:
-    """The place at which every row fails, and the number of writes before the process crashes."""
+    """The place at which every row fails, and the number of writes before the process crashes.
+
+    If the process `stalls`, another process runs the batch before the first one creates its runs.
+    """
 
     fails: str = ""
     crashes_after: int | None = None
+    stalls: bool = False
 
 
 class Payouts:
@@ -158,9 +163,14 @@ class Payouts:
     ) -> bool:
         """Do some work in a new process, and return False if the process crashes."""
         process, writes = Process(self.store), 0
+        rivals: list[asyncio.Task[None]] = []
 
         async def on_point(point: str) -> None:
             nonlocal writes
+            if point == ADMISSION and mishap.stalls:
+                if not rivals:
+                    rivals.append(asyncio.create_task(self._take_over(process)))
+                await asyncio.wait(rivals)
             writes += point == "after a write"
             process.is_alive &= writes != mishap.crashes_after
 
@@ -172,9 +182,14 @@ class Payouts:
             if process.is_alive:
                 raise
         finally:
-            await process.aclose()
+            await asyncio.gather(process.aclose(), *rivals)
         self.counts["outcome", "crash of a batch"] += not process.is_alive
         return process.is_alive
+
+    async def _take_over(self, stalled: Process) -> None:
+        self.counts["outcome", "stalled driver"] += 1
+        await stalled.lose_leases()
+        await self.command("run", Mishap())
 
     def opened(self, coordinator: Coordinator, has_input: bool = True) -> AsyncBatch:
         rows = [{"id": row, "amount": amount} for row, amount in self.amounts.items()]

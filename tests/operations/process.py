@@ -14,13 +14,14 @@ from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreError
 
 POINTS = ("after paying", "before paying", "after the rules", "before a write", "after a write")
+ADMISSION = "before an admission"
 _WRITES = ("append", "append_many", "write_table", "change_table")
 _METHODS = [name for name, _ in inspect.getmembers(RunStore, inspect.iscoroutinefunction)]
 _POLLING_READS = 60
 
 
 class Process:
-    """A set of coordinators that can stall or crash at any of the `POINTS`.
+    """A set of coordinators that can stall or crash at any of the `POINTS`, or at `ADMISSION`.
 
     Attributes:
         store: A view of the store that the process loses when it crashes.
@@ -51,8 +52,11 @@ class Process:
         for coordinator in self.coordinators.values():
             await coordinator.close()
         if not self.is_alive:
-            for owner in self._owners:
-                await self._shared.release_lease(owner)
+            await self.lose_leases()
+
+    async def lose_leases(self) -> None:
+        for owner in self._owners:
+            await self._shared.release_lease(owner)
 
     def _check_alive(self) -> None:
         if not self.is_alive:
@@ -65,6 +69,8 @@ class Process:
         self._reads = 0 if name.startswith("append") else self._reads + 1
         if self._reads > _POLLING_READS:
             self.is_polling.set()
+        if name in ("admit", "admit_many"):
+            await self.reach(ADMISSION)
         if name in _WRITES:
             await self.reach("before a write")
         result = await getattr(self._shared, name)(*args, **kwargs)

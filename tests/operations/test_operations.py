@@ -7,8 +7,8 @@ import pytest
 from tests.operations.agent import Agent
 from tests.operations.bank import Refund
 from tests.operations.batch_machine import BatchOperations
-from tests.operations.campaign import MACHINES, STORES, search, spread
-from tests.operations.machine import Machine, Operations
+from tests.operations.campaign import MACHINES, STORES, WITH_BATCHES, search, spread, store_url
+from tests.operations.machine import SEALS, Machine, Operations
 from tests.operations.mutants import BUGS, Sequence, chain, paying, start
 from tests.operations.oracle import RULES, Violation
 from tests.operations.payouts import Release
@@ -17,21 +17,29 @@ from tests.operations.tickets import Code
 from tests.operations.world import Trouble
 
 
-def play(sequence: Sequence, subject: str = "runs") -> Machine:
-    state = MACHINES[subject]()
-    try:
-        sequence(state)
-    finally:
-        state.teardown()
+def play(sequence: Sequence, subject: str = "runs", store: str = "memory") -> Machine:
+    with store_url(store) as url:
+        state = MACHINES[subject](url, seals=store == "sealed")
+        try:
+            sequence(state)
+        finally:
+            state.teardown()
     return state
 
 
-@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("store", ["memory", "valkey"])
 @pytest.mark.parametrize("subject", MACHINES)
 def test_generated_sequences(store: str, subject: str) -> None:
     report = search(STORES.index(store), 8, store, subject)
     assert not report.failure, report.failure
     assert report.counts["outcome", "sample" if subject == "reviews" else "payment"]
+
+
+@pytest.mark.parametrize("subject", WITH_BATCHES)
+def test_generated_sequences_with_sealed_pages(subject: str) -> None:
+    report = search(2, 4, "sealed", subject)
+    assert not report.failure, report.failure
+    assert report.counts[SEALS]
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -43,11 +51,11 @@ def test_route_pays_once(route: str) -> None:
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
-    play(bug.sequence, bug.subject)
+    play(bug.sequence, bug.subject, bug.store)
     if bug.rule == "hang":
         monkeypatch.setattr("tests.operations.machine._HUNG_S", 1)
     with bug.planted(), pytest.raises(Violation) as caught:
-        play(bug.sequence, bug.subject)
+        play(bug.sequence, bug.subject, bug.store)
     assert caught.value.args[0] == bug.rule, caught.value
 
 
