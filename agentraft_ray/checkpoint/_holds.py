@@ -138,11 +138,10 @@ async def _sweep_sealed(store: RunStore, page: PageId) -> float | None:
         reserved = (life.retention.id_s - (life.age_s or 0) for life in runs.values())
         if (reserved_s := max(reserved, default=0)) > 0:
             return reserved_s if await store.pages.delete_logs(page) else _recheck_s(log_s)
-        await store.pages.delete(page)
+        return None if await store.pages.delete(page) else _recheck_s(log_s)
     except ArchiveFileMissing as error:  # One page must not block the schedule.
         _not_deleted.log("A page of the batch %s was not deleted: %s", page.batch, error)
         return _MAX_RECHECK_S
-    return None
 
 
 async def _sweep_batch_part(store: RunStore, name: str) -> float | None:

@@ -87,8 +87,9 @@ class PageStore(Protocol):
         """Delete the logs and entries of a page whose batch is gone, but keep its ids reserved.
 
         Returns:
-            False if they remain in a file that only another process may change.
+            False if they remain in a file that only another process may change, or the page
+            has just changed.
         """
 
-    async def delete(self, page: PageId) -> None:
-        """Delete a page whose batch is gone, and release the ids of its runs."""
+    async def delete(self, page: PageId) -> bool:
+        """Delete a page whose batch is gone and release its ids, or return False if it changed."""

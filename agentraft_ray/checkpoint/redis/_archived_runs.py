@@ -247,10 +247,22 @@ class ArchivedRuns:
         for file, entry in (await self.catalog.survey()).published():
             if len(found) >= count and (not found or entry.newest_us < found[-1][0].number):
                 break
-            if file.counts[part] and (before is None or entry.oldest_us <= before.number):
+            if not file.counts[part] or (before is not None and entry.oldest_us > before.number):
+                continue
+            try:
                 archived = await self.run(self._list, file, part, count, before)
+            except ArchiveFileMissing as error:
+                if entry.page and await self._is_replaced(file.name):
+                    return await self.merge(indexed, part, count, before)
+                self._missing.log("Some archived runs are not listed: %s", error)
+            else:
                 found = sorted((dict(found) | dict(archived)).items(), reverse=True)[:count]
         return found
+
+    async def _is_replaced(self, name: str) -> bool:
+        """Return True if no page uses a file any more."""
+        files = (await self.catalog.survey()).published()
+        return not any(file.name == name and entry.page for file, entry in files)
 
     async def count_missing(self) -> int:
         """Return the number of runs whose files are missing."""
@@ -269,11 +281,7 @@ class ArchivedRuns:
     def _list(
         self, file: CatalogFile, part: RunPart, count: int, before: RunPlace | None
     ) -> list[Listed]:
-        try:
-            rows = self.index(file.name).rows
-        except ArchiveFileMissing as error:
-            self._missing.log("Some archived runs are not listed: %s", error)
-            return []
+        rows = self.index(file.name).rows
         end = (
             len(rows)
             if before is None

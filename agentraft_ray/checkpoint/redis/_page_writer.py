@@ -349,23 +349,26 @@ class PageWriter:
             return True
         if await self._archiver.is_referenced(file):
             return False
-        await self._expire(page, file.name, replace(file.entry, outcomes={}))
+        if not await self._expire(page, file, replace(file.entry, outcomes={})):
+            return False
         return await self._archived.run(self._archived.empty_page, file.name, file.entry)
 
-    async def delete(self, page: PageId) -> None:
+    async def delete(self, page: PageId) -> bool:
         """See `PageStore`."""
         file = await self._current_file(page)
         if file is None or file.entry is None:
-            return
+            return True
         rows = await self._archived.run(self._archived.page_rows, file.name)
         keys = (row.key for row in rows.values())
-        await self._expire(page, file.name, _retired(file.entry), *keys)
+        is_deleted = await self._expire(page, file, _retired(file.entry), *keys)
         await self._archiver.delete_withdrawn()
+        return is_deleted
 
-    async def _expire(self, page: PageId, name: str, entry: FileEntry, *keys: str) -> None:
+    async def _expire(self, page: PageId, file: CatalogFile, entry: FileEntry, *keys: str) -> bool:
         arguments: list[str | bytes | int] = [msgpack.encode(entry), page.series, page.number]
-        arguments += keys
-        await self._catalog.change(_EXPIRE, name, *arguments, keys=[self._keys.sealed(page.batch)])
+        arguments += (len(file.withdrawn), *keys)
+        script_keys = self._keys.batch(page.batch)
+        return bool(await self._catalog.change(_EXPIRE, file.name, *arguments, keys=script_keys))
 
 
 def _retired(entry: FileEntry) -> FileEntry:

@@ -80,7 +80,8 @@ class SealedRun(NamedTuple):
             return AppendAnswer(AnswerKind.APPENDED, token, index, entry.new_head)
         is_owner = token == (entry.claim or entry.token)
         kind = AnswerKind.FINISHED if is_owner else AnswerKind.FENCED
-        return AppendAnswer(kind, token, 0, self.meta().head)
+        meta = self.meta()
+        return AppendAnswer(kind, token, meta.index, meta.head)
 
     def lifetime(self, now_s: float) -> Lifetime:
         """Return the run's retention, and its age at a time of the server's clock."""
@@ -278,16 +279,20 @@ class SealedRows:
 
     async def release(self, run_id: str) -> None:
         """Give a sealed run its own tombstone, so that it can be restored or deleted."""
+        if (row := row_of_run(run_id)) is None:
+            return
+        batch, key = row
+        table, index = self._keys.batch(batch)
         while (found := await self.find_one(run_id)) and (run := found.run) and run.has_log:
             meta, _, tombstone = self._keys.core(run_id)
-            keys = (self._keys.sealed(run.page.batch), self._keys.sweeps, meta, tombstone)
+            keys = (index, self._keys.sweeps, meta, tombstone, table)
             end = run.end
             await self._archived.catalog.change(
                 _RELEASE,
                 found.file,
                 *(run.page.series, run.page.number, run_id),
                 *(end.admission, run.row.outcome, run.row.head, end.token, end.append_id),
-                *(run.pointer.encode(), end.retention, run.row.finished_us),
+                *(run.pointer.encode(), end.retention, run.row.finished_us, key),
                 keys=keys,
             )
 

@@ -6,7 +6,7 @@
 --   `expired` once the logs are deleted.
 -- - `series`: the highest series that has a page. The table's field `pages` has its own series.
 
-local PAGE_ROWS = 1024
+local PAGE_ROWS, DERIVED_BYTES = 1024, 8192
 
 local function bucket_of(key) return 'b' .. string.sub(key, 1, 4) end
 
@@ -26,6 +26,14 @@ local function find_key(index, key)
   if not at then return nil end
   local series, number, value = struct.unpack('>I3I3Bc0', bucket, at + 10)
   return series, number, value
+end
+
+-- The table's field `d<key>` lists the forks and children of a row, which are sealed with it.
+-- The archiver moves any runs that do not fit.
+local function list_derived(batch, row, id)
+  if string.sub(id, -#row) == row or redis.pcall('HEXISTS', batch, 'head') ~= 1 then return end
+  local listed = redis.call('HGET', batch, 'd' .. row) or ''
+  if #listed < DERIVED_BYTES then redis.call('HSET', batch, 'd' .. row, listed .. ' ' .. id) end
 end
 
 local function page_field(series, number) return 'p' .. series .. ':' .. number end

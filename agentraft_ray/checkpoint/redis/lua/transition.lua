@@ -46,7 +46,7 @@
 
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[5] == '1', {'open', 'parked', 'finished'}
 local LONGEST_MS, INBOX_MAX = ARGV[1], tonumber(ARGV[2])
-local NO_OWNER, NOTHING, DERIVED_BYTES = '0:', {}, 8192
+local NO_OWNER, NOTHING = '0:', {}
 local items, cursor = ARGV[4], 1
 local unpack_fields, byte, format, call, try =
   struct.unpack, string.byte, string.format, redis.call, redis.pcall
@@ -283,14 +283,6 @@ local function append()
     'token', token, 'status', status, 'outcome', outcome)
   if status == 'finished' then return finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
-end
-
--- The table's field `d<key>` lists the forks and children of a row, which are sealed with it.
--- The archiver moves any runs that do not fit.
-local function list_derived(batch, row, id)
-  if string.sub(id, -#row) == row or try('HEXISTS', batch, 'head') ~= 1 then return end
-  local listed = call('HGET', batch, 'd' .. row) or ''
-  if #listed < DERIVED_BYTES then call('HSET', batch, 'd' .. row, listed .. ' ' .. id) end
 end
 
 local function admit()
