@@ -106,6 +106,7 @@ _OTHERS = st.fixed_dictionaries(
         "command": _COMMANDS,
     }
 )
+STEPS = st.one_of(_APPENDS, _APPENDS, _OTHERS)
 
 
 class Twins:
@@ -114,6 +115,7 @@ class Twins:
     def __init__(self, real: RunStore, model: RunStore) -> None:
         self.stores = real, model
         self.tag = new_run_id()
+        self.run_ids = {run: f"{self.tag}-{run}" for run in ("r0", "r1")}
         self.last: dict[str, AppendEntry] = {}
 
     async def both(self, call: Any) -> Any:
@@ -127,7 +129,7 @@ class Twins:
         return answers[0]
 
     async def run(self, step: dict[str, Any], number: int) -> None:
-        run_id = f"{self.tag}-{step['run']}"
+        run_id = self.run_ids[step["run"]]
         owner = f"{self.tag}-{step['token'].owner}"
         match step["op"]:
             case "append":
@@ -161,7 +163,7 @@ class Twins:
         await self.both(lambda s: s.meta(run_id))
 
     async def _mine(self, listing: Any) -> list[str]:
-        return [run_id for run_id in await listing if run_id.startswith(self.tag)]
+        return [run_id for run_id in await listing if run_id in self.run_ids.values()]
 
     async def _append(self, step: dict[str, Any], run_id: str, number: int) -> None:
         meta = await self.stores[1].meta(run_id)
@@ -197,7 +199,7 @@ class Twins:
 
 
 @pytest.mark.slow
-@given(steps=st.lists(st.one_of(_APPENDS, _APPENDS, _OTHERS), min_size=5, max_size=40))
+@given(steps=st.lists(STEPS, min_size=5, max_size=40))
 @settings(max_examples=30)
 def test_redis_and_memory_stores_return_same_results(
     server: TestServer, steps: list[dict[str, Any]]
