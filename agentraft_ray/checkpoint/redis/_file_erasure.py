@@ -55,10 +55,11 @@ async def erase_archived(
     remaining = []
     searched = set[str]()
     while True:
+        listed = await archived.all_files()
+        # This follows the listing, so that no seal can complete a file after it was searched.
         if keys and not dry_run:
             await archiver.discard_unswitched(keys, older_than_s=0)
             await archiver.delete_withdrawn()
-        listed = await archived.all_files()
         for files, name, is_own in listed:
             if name not in searched:
                 erasure = _FileErasure(archived, files, name, is_own)

@@ -15,9 +15,11 @@ from hypothesis import strategies as st
 
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint._archive.files import open_dataset
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint._tables import TableChange
+from agentraft_ray.checkpoint.redis._file_erasure import _FileErasure
 from tests.checkpoint.archive.sealing_store import BATCH, TABLE, SealingStore, row_run_id
 from tests.checkpoint.redis.test_redis import STEPS, Twins
 from tests.checkpoint.servers import TestServer, is_ours
@@ -236,3 +238,36 @@ async def test_sweep_keeps_the_log_of_a_run_whose_retry_has_just_started(store: 
     store._archived.clear_caches()
     await writer.write(b"again", claim=writer.token, reopens=True)
     assert (await store.read(run_id))[2:] == [b"end", b"again"]
+
+
+async def test_erasure_covers_a_seal_that_ends_between_two_of_its_files(
+    store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    erased = (await sealed_run(store)).run_id
+    kept = (await sealed_run(store)).run_id
+    registered, released = asyncio.Event(), asyncio.Event()
+    seals: list[asyncio.Task[None]] = []
+    all_files, search = store._archived.all_files, _FileErasure.run
+
+    async def stall() -> None:
+        registered.set()
+        await released.wait()
+
+    async def list_during_a_seal() -> list[Any]:
+        if not seals:
+            after_first_call(store._archived.catalog, "announce", stall)
+            seals.append(asyncio.create_task(store.seal([kept])))
+            await registered.wait()
+        return (await all_files())[::-1]
+
+    async def search_and_finish_the_seal(*args: Any, **options: Any) -> list[str]:
+        remaining = await search(*args, **options)
+        released.set()
+        await asyncio.gather(*seals, return_exceptions=True)
+        return remaining
+
+    monkeypatch.setattr(store._archived, "all_files", list_during_a_seal)
+    monkeypatch.setattr(_FileErasure, "run", search_and_finish_the_seal)
+    await store.erase_runs([erased])
+    await store.erase_files([erased], dry_run=False)
+    assert open_dataset(tmp_path).to_table()["run_id"].to_pylist() == [kept]
