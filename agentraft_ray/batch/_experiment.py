@@ -31,6 +31,7 @@ from agentraft_ray.batch._own_outputs import own_output
 from agentraft_ray.batch._pairs import NO_OUTCOME
 from agentraft_ray.batch._renames import keyed_chunks
 from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.batch._spool import Spool
 from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
     BatchSettings,
@@ -136,15 +137,20 @@ class BatchExperiment:
         """Return the keys of the rows that have other content in the present input."""
         changed = set[str]()
         answers = 0
-        if reader is not None:
+        if reader is None:
+            return changed
+        with contextlib.closing(Spool(self._client.logs)) as spool:
             async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
-                given = {row.key: row for row in rows}
-                positions = await self.batch.positions_of([*given])
-                for entry in await self.batch.entries([*positions.values()]):
-                    if entry.content != given[entry.key].content:
+                positions = await self.batch.positions_of([row.key for row in rows])
+                for row in rows:
+                    spool.add_row(replace(row, task=None), positions.get(row.key), starts=False)
+            for given in spool.by_position():
+                for entry in await self.batch.entries([*given]):
+                    row = given[entry.position]
+                    if entry.content != row.content:
                         changed.add(entry.key)
                     else:
-                        answers += given[entry.key].answer not in (None, entry.answer)
+                        answers += row.answer not in (None, entry.answer)
         if answers:
             _log.warning(
                 "Batch %s: The input has %d new or edited answers, which an experiment ignores. "

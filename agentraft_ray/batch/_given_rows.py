@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -15,10 +15,28 @@ from agentraft_ray.batch._sources import is_frame
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["entries_of_block", "entry_of", "selected", "with_columns"]
+__all__ = ["entries_of_block", "entries_of_table", "selected", "with_columns"]
 
 
-def entry_of(given: InputRow, entry: Entry | None) -> Entry:
+async def entries_of_table(
+    table: BatchTable, chunks: AsyncIterator[list[InputRow]]
+) -> AsyncIterator[dict[int, Entry]]:
+    """Yield the entries to show for the user's table by row number, in the order of the batch."""
+    given = list[InputRow]()
+    positions = list[int]()
+    async for rows in chunks:
+        found = await table.positions_of([row.key for row in rows])
+        given += [replace(row, task=None) for row in rows]
+        positions += [found.get(row.key, -1) for row in rows]
+    order = sorted(range(len(given)), key=positions.__getitem__)
+    for start in range(0, len(order), CHUNK_ROWS):
+        part = order[start : start + CHUNK_ROWS]
+        entries = await table.entries([positions[at] for at in part if positions[at] >= 0])
+        by_key = {entry.key: entry for entry in entries}
+        yield {at: _entry_of(given[at], by_key.get(given[at].key)) for at in part}
+
+
+def _entry_of(given: InputRow, entry: Entry | None) -> Entry:
     """Return the entry to show for a row of the user's table, given the stored entry of its id."""
     if entry is not None and (entry.is_erased or entry.content == given.content):
         return entry
@@ -58,7 +76,7 @@ async def entries_of_block(
 def _not_run(given: InputRow, entry: Entry) -> Entry:
     """Return the entry to show for a row whose content differs from the content that has run."""
     row = Entry(entry.position, given.id, given.key, given.content, "failed", answer=given.answer)
-    if given.task is None:
+    if given.cause:
         return replace(row, cause=given.cause, reason=given.reason)
     if (
         entry.correction is None

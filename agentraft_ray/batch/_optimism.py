@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from agentraft_ray.batch._pairs import PairReader
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, experiments_of
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.pipeline._prompt import may_abstain
@@ -23,13 +26,13 @@ async def reason_for_optimism(
 
     Labels that were given in the comparison's own `draw` are new, and cannot have shaped it.
     """
-    for start in range(0, len(positions), CHUNK_ROWS):
-        chunk = positions[start : start + CHUNK_ROWS]
-        old = await reader.old.entries([at for at, _ in chunk])
-        new = await reader.new.entries([at for _, at in chunk])
+    of_new = await _answers_at(reader.new, sorted(at for _, at in positions))
+    ordered = sorted(positions)
+    for start in range(0, len(ordered), CHUNK_ROWS):
+        chunk = dict(ordered[start : start + CHUNK_ROWS])
         earlier = []
-        for entry, other in zip(old, new, strict=True):
-            answer = entry.right_answer() or other.right_answer()
+        for entry in await reader.old.entries([*chunk]):
+            answer = entry.right_answer() or of_new.get(chunk[entry.position])
             if answer is not None and answer.draw != draw:
                 if answer.draw:
                     return _REUSED
@@ -40,6 +43,16 @@ async def reason_for_optimism(
         if earlier and await _has_graded(reader, earlier):
             return _REUSED
     return ""
+
+
+async def _answers_at(table: BatchTable, positions: Sequence[int]) -> dict[int, RightAnswer]:
+    """Return the origins of the right answers of some rows by position, without their values."""
+    answers = {}
+    for start in range(0, len(positions), CHUNK_ROWS):
+        for entry in await table.entries(positions[start : start + CHUNK_ROWS]):
+            if answer := entry.right_answer():
+                answers[entry.position] = replace(answer, value=None)
+    return answers
 
 
 async def _has_trained(reader: PairReader, entries: Sequence[Entry]) -> bool:

@@ -31,9 +31,10 @@ from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
-from agentraft_ray.batch._revisions import claimed, compared, left, may_store_task, placed, queued
+from agentraft_ray.batch._revisions import claimed, compared, left, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
+from agentraft_ray.batch._settled_rows import SettledRows
 from agentraft_ray.batch._spool import RowEdit, Spool
 from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.batch._versions import has_same_work, mixed_rows
@@ -79,7 +80,6 @@ class PlanRequest:
         selection: The rows to run again as `redo` describes, or None to run the new rows.
         settings: The settings with which the input is read.
         is_version_chosen: Whether the command itself asks for this version beside others.
-        has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
         sample: The number of random rows to start, or 0 for all rows.
         compiled: The pipeline, or None in a process that only queues rows.
@@ -92,7 +92,6 @@ class PlanRequest:
     redo: Redo
     settings: BatchSettings
     is_version_chosen: bool = False
-    has_bound: bool = False
     shows_progress: bool = False
     new_checks: NewChecks | None = None
     sample: int = 0
@@ -108,6 +107,7 @@ class Planner:
         self._head = head
         self._request = request
         self._spool = Spool(logs)
+        self._settled = SettledRows(table, head.size, self._spool, self._restarting_among)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
         self._held_ids: list[str] = []
@@ -235,7 +235,6 @@ class Planner:
                 await check_ids(self._table, rows[0])
             is_first = False
             positions = await self._table.positions_of([row.key for row in rows])
-            settled = await self._settled_among(rows, positions)
             for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
@@ -250,35 +249,24 @@ class Planner:
                 self._has_documents |= row.is_document and not is_reference
                 if position is not None or adds or row.is_document:
                     starts = adds and position is None
-                    self._add_row(replace(row, rank=rank), position, settled, starts=starts)
+                    await self._add_row(replace(row, rank=rank), position, starts=starts)
             advance(len(rows))
         self._has_input = not is_reference
         self._has_reference = is_reference
 
-    async def _settled_among(
-        self, rows: Sequence[InputRow], positions: dict[str, int]
-    ) -> dict[int, Entry]:
-        """Return the rows of the batch that can be compared without a task, by position.
+    async def _restarting_among(self, entries: Sequence[Entry]) -> set[int]:
+        """Return the positions of the rows whose logs have expired, if they may run again."""
+        if self._request.selection is None:
+            entries = [entry for entry in entries if entry.redo or entry.is_gone]
+        return await self._expired_among(entries)
 
-        If such a row changes meanwhile, it is held like an invalid row until the next plan.
-        """
-        by_key = {row.key: row for row in rows}
-        entries = await self._table.entries([*positions.values()])
-        expired = await self._expired_among(entries)
-        return {
-            entry.position: entry
-            for entry in entries
-            if entry.position not in expired and not may_store_task(entry, by_key[entry.key])
-        }
-
-    def _add_row(
-        self, row: InputRow, position: int | None, settled: dict[int, Entry], *, starts: bool
-    ) -> None:
+    async def _add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
         """Spool a row, with its task only if no log and no second reading can supply that."""
+        settled = None if position is None else await self._settled.find(row, position)
         is_deferred = False
-        if position in settled and settled[position].log_index:
+        if settled is not None and settled.has_log:
             row = replace(row, task=None)
-        elif position is None or position in settled:
+        elif position is None or settled is not None:
             is_deferred = self._defers(row)
         self._spool.add_row(row, position, starts=starts, is_deferred=is_deferred)
 
@@ -483,7 +471,9 @@ class Planner:
         self._counts["again"] += 1
         self._count_effects(new)
         self._counts["discarded_samples"] += "samples" in new.redo.forgets
-        self._counts["uncovered"] += self._request.has_bound and not new.input_changed
+        compiled = self._request.compiled
+        has_bound = bool(compiled and compiled.plan.covered)
+        self._counts["uncovered"] += has_bound and not new.input_changed
         is_kept = "decisions" not in new.redo.forgets
         self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
 

@@ -17,7 +17,7 @@ __all__ = [
     "compared",
     "is_held",
     "left",
-    "may_store_task",
+    "may_store_same_task",
     "placed",
     "queued",
     "registered",
@@ -129,10 +129,9 @@ def _returned(entry: Entry) -> Entry:
     return replace(entry, status="pending", redo=Redo(origin="return")) if is_interrupted else entry
 
 
-def may_store_task(entry: Entry, row: InputRow) -> bool:
-    """Return False if `compared` has the same result without the row's task."""
-    has_files = bool(entry.locations or (row.task and row.task.locations))
-    return entry.content != row.content or has_files or bool(entry.dropped or entry.moved)
+def may_store_same_task(entry: Entry) -> bool:
+    """Return False if a row needs no task from an input with the same content and no files."""
+    return bool(entry.locations or entry.dropped or entry.moved or entry.correction)
 
 
 def _needs_task(entry: Entry, task: TaskRecord) -> bool:

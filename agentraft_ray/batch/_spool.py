@@ -15,7 +15,7 @@ from agentraft_ray.batch._row_costs import input_size
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["Rename", "RowEdit", "Spool"]
+__all__ = ["Rename", "RowEdit", "Settled", "Spool"]
 
 _decode_row = msgpack.Decoder(InputRow).decode
 
@@ -38,6 +38,14 @@ class Rename(NamedTuple):
     unused_key: str
 
 
+class Settled(NamedTuple):
+    """The state of a row in `SettledRows`."""
+
+    position: int
+    content: bytes
+    has_log: bool
+
+
 class Spool:
     """A database that moves to disk when it exceeds 2 MB. Rows are encrypted like the logs."""
 
@@ -49,6 +57,7 @@ class Spool:
             "data BLOB, arrival BLOB, size INTEGER, deferred_key TEXT);"
             "CREATE INDEX deferred ON input (deferred_key) WHERE deferred_key IS NOT NULL;"
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
+            "CREATE TABLE settled (position INTEGER PRIMARY KEY, content BLOB, has_log INTEGER);"
             "CREATE TABLE missing (position INTEGER, content BLOB);"
             "CREATE TABLE renames (data BLOB);"
             "CREATE TABLE edits (position INTEGER, status TEXT, generation INTEGER, is_selected);"
@@ -67,6 +76,21 @@ class Spool:
             "INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?)",
             (position, starts, unstarted_key, data, arrival, size, deferred_key),
         )
+
+    def add_settled(self, rows: Iterable[Settled]) -> None:
+        self._db.executemany("INSERT INTO settled VALUES (?, ?, ?)", rows)
+
+    def settled_at(self, position: int) -> Settled | None:
+        found = self._db.execute("SELECT * FROM settled WHERE position = ?", (position,))
+        return next(map(Settled._make, found), None)
+
+    def by_position(self) -> Iterator[dict[int, InputRow]]:
+        """Yield the inputs for the rows of the batch, in chunks and in the order of the batch."""
+        cursor = self._db.execute(
+            "SELECT position, data FROM input WHERE position IS NOT NULL ORDER BY position"
+        )
+        while chunk := cursor.fetchmany(CHUNK_ROWS):
+            yield {position: _decode_row(self._opened(data)) for position, data in chunk}
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
