@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, get_args
 
 from agentraft_ray.batch._forecast import CostForecast
+from agentraft_ray.batch._store_forecast import LARGE_BYTES, size_text
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
 __all__ = [
@@ -88,6 +89,11 @@ class BatchPlan:
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
         forecast: The expected cost of the new rows that start, or None if none starts. It excludes
             the rows in `again` and `checked`.
+        store_bytes: The estimated peak of the store's memory for the rows in `new`, `again` and
+            `checked`, also those outside a sample. It is None if there are no such rows, if their
+            number is unknown, or if the store has no server.
+        store_warning: A warning if the server has less free memory, or if a Redis Cluster keeps a
+            large batch in memory. Otherwise, or if the free memory is unknown, "".
     """
 
     new: int | None = 0
@@ -123,6 +129,8 @@ class BatchPlan:
     jobs: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
     forecast: CostForecast | None = None
+    store_bytes: int | None = None
+    store_warning: str = ""
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as plain data for JSON."""
@@ -150,6 +158,8 @@ class BatchPlan:
         """Yield a description of the rows that need attention, without any of their data."""
         if self.forecast is not None and self.forecast.shortfall:
             yield self.forecast.shortfall
+        if self.store_warning:
+            yield self.store_warning
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
         if self.dropped_columns:
@@ -231,6 +241,8 @@ class BatchPlan:
             yield str(self.forecast)
         if self.again and self.forecast is not None and self.forecast.based_on:
             yield f"The forecast excludes the {self.again:,} rows that run again."
+        if self.store_bytes is not None and self.store_bytes >= LARGE_BYTES:
+            yield f"Memory of the store: about {size_text(self.store_bytes)} more."
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         """Show the plan in a notebook as it is printed."""

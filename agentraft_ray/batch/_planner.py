@@ -23,6 +23,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
+from agentraft_ray.batch._extrapolation import Inputs
 from agentraft_ray.batch._forecast import CostForecast, Forecaster
 from agentraft_ray.batch._input import InputRow, RowReader, is_content_id
 from agentraft_ray.batch._jobs.steps import describe_jobs
@@ -33,9 +34,11 @@ from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
 from agentraft_ray.batch._revisions import claimed, compared, left, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
+from agentraft_ray.batch._row_costs import task_size
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._settled_rows import SettledRows
 from agentraft_ray.batch._spool import RowEdit, Spool
+from agentraft_ray.batch._store_forecast import StoreForecast, StoreForecaster
 from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.batch._versions import has_same_work, mixed_rows
 from agentraft_ray.batch._withdrawal import update_inbox
@@ -132,6 +135,7 @@ class Planner:
         self._expired: set[int] = set()
         self._turnover = Turnover(logs, table, request.settings, head.size)
         self._forecaster = Forecaster(logs, table, request.version)
+        self._store_forecaster = StoreForecaster(logs, table, head, request.version)
         self._removed_columns: set[str] = set()
         self._dropped_columns: set[str] = set()
         self.sample_end = ""  # See `Head`. It is known after `plan`.
@@ -275,7 +279,7 @@ class Planner:
         if self._reopen is None or (row.task and row.task.locations):
             return False
         if row.task is not None:
-            self._copied_bytes += len(row.task.goal) + len(row.task.inputs)
+            self._copied_bytes += task_size(row.task)
         return self._copied_bytes > _MAX_COPIED_BYTES
 
     def note_unreadable(self, error: Exception) -> None:
@@ -287,11 +291,14 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
+            store = await self._store_forecast(await user_threads.run(self._stream.expected_tasks))
             return BatchPlan(
                 new=self._stream.total,
                 skipped=self._skipped,
                 jobs=self._jobs(),
                 forecast=self._forecaster.without_rows(self._stream.total),
+                store_bytes=store.size_bytes,
+                store_warning=store.warning,
             )
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
@@ -303,12 +310,15 @@ class Planner:
                 async for entries in chunks:
                     await self._narrow(entries)
                     self._forecaster.note(entries)
+                    self._store_forecaster.note(entries)
                     for entry in entries:
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
                     await self._count_queued_rows()
                     advance(len(entries))
         stops = await self._turnover_stops() | self._stops()
+        # A sample is the time to learn that the other rows will not fit.
+        store = await self._store_forecast(self._spool.unstarted("task_size"))
         if self._request.sample:
             self._draw_sample()
         return BatchPlan(
@@ -323,7 +333,17 @@ class Planner:
             jobs=self._jobs(),
             stops=stops,
             forecast=await self._forecast(),
+            store_bytes=store.size_bytes,
+            store_warning=store.warning,
         )
+
+    async def _store_forecast(self, new: Inputs | None) -> StoreForecast:
+        if new is None:
+            return StoreForecast()
+        compiled = self._request.compiled
+        again = self._counts["again"] + self._counts["checked"]
+        steps = 1 if compiled is None else compiled.plan.size
+        return await self._store_forecaster.forecast(new, again, steps)
 
     async def _forecast(self) -> CostForecast | None:
         inputs = self._spool.unstarted()

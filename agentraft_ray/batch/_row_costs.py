@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["RowCost", "RowCosts", "input_size"]
+__all__ = ["RowCost", "RowCosts", "input_size", "task_size"]
 
 
 class RowCost(NamedTuple):
@@ -37,9 +37,14 @@ class RowCost(NamedTuple):
     is_priced: bool
 
 
+def task_size(task: TaskRecord) -> int:
+    """Return the bytes of a row's goal and inputs. A file with a location is not part of them."""
+    return len(task.goal) + len(task.inputs)
+
+
 def input_size(task: TaskRecord) -> int:
     """Return the bytes of a row's goal, inputs and files."""
-    size = len(task.goal) + len(task.inputs)
+    size = task_size(task)
     if task.locations:
         files = files_in(decode_output(task.inputs), (File,))
         size += sum(file.size_bytes for file in files if file.location)

@@ -11,6 +11,7 @@ import datetime as dt
 import decimal
 import gzip
 import io
+import itertools
 import json
 import logging
 import math
@@ -92,6 +93,7 @@ class Source(NamedTuple):
 
     `tables` are the files that determine the records completely, if there are such files.
     `release` closes a stream early. DuckDB runs no other query while its stream is open.
+    `rough_total` estimates the number of records in files that are too large to count.
     """
 
     total: int | None
@@ -100,6 +102,7 @@ class Source(NamedTuple):
     schema: Any = None
     tables: tuple[InputFile, ...] = ()
     release: Callable[[], None] | None = None
+    rough_total: Callable[[], int | None] = lambda: None
 
 
 _Reads = Callable[[str], bool]
@@ -318,7 +321,31 @@ def _open_files(url: str, reads: _Reads) -> Source:
             total = sum(1 for _ in records())
     # A pipe can be read only once.
     are_regular = remote_url(url) or all(Path(file.path).is_file() for file in files)
-    return Source(total, records(), skipped, schema, tuple(files) if are_regular else ())
+    tables = tuple(files) if are_regular else ()
+
+    def rough_total() -> int | None:
+        return None if remote_url(url) else _rough_total(files, records())
+
+    return Source(total, records(), skipped, schema, tables, rough_total=rough_total)
+
+
+def _rough_total(files: list[InputFile], records: Iterator[Any]) -> int | None:
+    """Estimate the number of records in local text files from the length of the first records."""
+    size = sum(map(_text_bytes, files))
+    if size == math.inf:
+        return None
+    is_json = _format(files[0].name) == "jsonl"
+    lengths = []
+    with contextlib.suppress(InvalidConfig):  # Reading the rows reports the damage.
+        for record in itertools.islice(records, CHUNK_ROWS):
+            if isinstance(record, Unreadable):
+                continue
+            if is_json:
+                line = json.dumps(record, ensure_ascii=False)
+            else:
+                line = ",".join(map(str, record.values()))
+            lengths.append(len(line.encode(errors="replace")) + 1)
+    return round(size * len(lengths) / sum(lengths)) if lengths else None
 
 
 def _open_documents(url: str, files: list[InputFile], skipped: tuple[str, ...]) -> Source:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray.batch._extrapolation import Inputs
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._row_costs import input_size
+from agentraft_ray.batch._row_costs import input_size, task_size
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
@@ -54,7 +54,7 @@ class Spool:
         self._db = sqlite3.connect("")
         self._db.executescript(
             "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, unstarted_key TEXT, "
-            "data BLOB, arrival BLOB, size INTEGER, deferred_key TEXT);"
+            "data BLOB, arrival BLOB, size INTEGER, task_size INTEGER, deferred_key TEXT);"
             "CREATE INDEX deferred ON input (deferred_key) WHERE deferred_key IS NOT NULL;"
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
             "CREATE TABLE settled (position INTEGER PRIMARY KEY, content BLOB, has_log INTEGER);"
@@ -69,12 +69,13 @@ class Spool:
         """Append a row. A row without a position is new. A deferred row loses its task."""
         arrival = row.content if row.is_document and position is None else None
         size = None if row.task is None else input_size(row.task)
+        stored = None if row.task is None else task_size(row.task)
         data = self._sealed(replace(row, task=None) if is_deferred else row)
         unstarted_key = row.key if starts else None
         deferred_key = row.key if is_deferred else None
         self._db.execute(
-            "INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?)",
-            (position, starts, unstarted_key, data, arrival, size, deferred_key),
+            "INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            (position, starts, unstarted_key, data, arrival, size, stored, deferred_key),
         )
 
     def add_settled(self, rows: Iterable[Settled]) -> None:
@@ -168,10 +169,10 @@ class Spool:
         update = "UPDATE input SET starts = 0 WHERE starts AND unstarted_key > ?"
         return self._db.execute(update, (key,)).rowcount
 
-    def unstarted(self) -> Inputs:
+    def unstarted(self, size: Literal["size", "task_size"] = "size") -> Inputs:
         """Return the number and size of the valid rows that start for the first time."""
         found = self._db.execute(
-            "SELECT count(size), coalesce(sum(size), 0) FROM input "
+            f"SELECT count(size), coalesce(sum({size}), 0) FROM input "  # noqa: S608
             "WHERE starts AND unstarted_key IS NOT NULL"
         )
         return Inputs(*found.fetchone())

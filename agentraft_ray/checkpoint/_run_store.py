@@ -66,6 +66,8 @@ __all__ = [
     "RunPlace",
     "RunStatus",
     "RunStore",
+    "ServerMemory",
+    "StoreMemory",
     "check_entries",
     "in_round_trips",
     "revoked",
@@ -339,6 +341,26 @@ class RunBrief(NamedTuple):
     label: bytes = b""
     committed: int | None = None
     last: bytes = b""
+
+
+class ServerMemory(NamedTuple):
+    """The memory of a server. Its limit is `maxmemory`, or else the memory of its machine."""
+
+    used_bytes: int
+    limit_bytes: int
+
+
+class StoreMemory(NamedTuple):
+    """The memory of a store on servers.
+
+    Attributes:
+        servers: The memory of each primary, or nothing if it is unknown.
+        has_archive: Whether finished runs move to an archive without a request.
+    """
+
+    servers: Sequence[ServerMemory]
+    has_archive: bool
+    is_cluster: bool
 
 
 class RunStore(ABC):
@@ -716,6 +738,10 @@ class RunStore(ABC):
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs without reading their logs."""
+
+    async def memory(self) -> StoreMemory | None:
+        """Return the memory of the store, or None if it has no server."""
+        return None
 
     async def count_unlisted(self) -> int:
         """Count the finished runs that lists omit because their archive files are missing."""

@@ -12,7 +12,14 @@ import redis.asyncio
 from agentraft_ray.checkpoint.redis._client import AsyncClient
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 
-__all__ = ["Barrier", "Durability", "parse_durability", "promotable_replicas", "verify_durability"]
+__all__ = [
+    "Barrier",
+    "Durability",
+    "parse_durability",
+    "primary_infos",
+    "promotable_replicas",
+    "verify_durability",
+]
 
 _REPLICATED = re.compile(r"replicated\(\s*([1-9]\d{0,2})\s*\)")
 _MAX_REPLICA_LAG_S = 3  # A healthy replica acknowledges every second.
@@ -176,6 +183,11 @@ class _Server:
             return await self._client.execute_command(*words, **self._where)
         except redis.ResponseError:  # The command is forbidden, renamed or unknown.
             return None
+
+
+async def primary_infos(client: AsyncClient, section: str) -> list[dict[str, Any]]:
+    """Return a section of INFO for each primary. It is empty if the server denies the command."""
+    return [await _Server(client, primary).info(section) for primary in await _primaries(client)]
 
 
 async def _primaries(client: AsyncClient) -> list[Any]:

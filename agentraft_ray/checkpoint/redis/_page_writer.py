@@ -39,10 +39,11 @@ from agentraft_ray.checkpoint.redis._archiver import (
     Metas,
     in_thread,
 )
+from agentraft_ray.checkpoint.redis._memory import server_memories
 from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, lua
 from agentraft_ray.checkpoint.redis._sealed_rows import SERIES_FIELD, Lookup, SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
-from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
+from agentraft_ray.errors import ArchiveFileMissing, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
 __all__ = ["PageWriter"]
@@ -144,12 +145,8 @@ class PageWriter:
 
     async def is_nearly_full(self) -> bool:
         """See `PageStore`."""
-        try:
-            memory = await self._calls.read(lambda client: client.info("memory"), "")
-        except StoreError:  # The server may deny the INFO command.
-            return False
-        limit = memory.get("maxmemory") or memory.get("total_system_memory", 0)
-        return bool(0 < _FULL_SHARE * limit < memory.get("used_memory", 0))
+        servers = await server_memories(self._calls)
+        return any(server.used_bytes > _FULL_SHARE * server.limit_bytes for server in servers)
 
     # --- Sealing ---
 

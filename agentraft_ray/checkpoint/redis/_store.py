@@ -51,6 +51,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunMeta,
     RunPart,
     RunPlace,
+    StoreMemory,
     check_entries,
     in_round_trips,
     revoked,
@@ -77,6 +78,7 @@ from agentraft_ray.checkpoint.redis._file_erasure import (
     rewrite_server_files,
 )
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
+from agentraft_ray.checkpoint.redis._memory import server_memories
 from agentraft_ray.checkpoint.redis._page_writer import PageWriter
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
@@ -1150,6 +1152,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Count the "finished", "failed" and "cancelled" runs, including archived ones."""
         await self._index.indexed()
         return (await self._archived.catalog.survey()).counts()
+
+    async def memory(self) -> StoreMemory:
+        """Return the memory of the store's servers, as their INFO command reports it."""
+        servers = await server_memories(self._calls)
+        return StoreMemory(servers, self.archive.is_automatic, self._calls.is_cluster)
 
     async def count_unlisted(self) -> int:
         """Count the finished runs that lists omit because their archive files are missing."""
