@@ -62,6 +62,7 @@ from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
+    InvalidConfig,
     LogCorrupted,
     RunExpired,
     RunNotFound,
@@ -224,9 +225,13 @@ class BatchDriver:
             await stage.run(blocks, self._drain)
             self._head = await self._table.head()
         elif self._head.pause is None:
-            async for block in blocks:
-                if not await self._start(block):
-                    break
+            try:
+                async for block in blocks:
+                    if not await self._start(block):
+                        break
+            except InvalidConfig:
+                await self._drain()  # The input is at fault, and the running rows are paid for.
+                raise
         await self._drain()
         # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
         # and retries that arrived meanwhile.

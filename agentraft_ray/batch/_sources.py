@@ -159,9 +159,11 @@ def _is_instance(value: object, module: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
-def is_repeatable(source: object) -> bool:
+def is_repeatable(source: object, opened: Source) -> bool:
     """Return True if a source can be read again without repeating a query or a computation."""
-    return isinstance(source, os.PathLike | Sequence) or is_frame(source) or is_arrow_table(source)
+    if isinstance(source, (str, os.PathLike)):
+        return bool(opened.tables)
+    return isinstance(source, Sequence) or is_frame(source) or is_arrow_table(source)
 
 
 def is_frame(source: object) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -119,3 +121,20 @@ async def test_rows_that_return_under_other_ids_still_stop_the_plan(office: Offi
     stamped = [row | {"exported_by": "Ann"} for row in rows]
     with pytest.raises(PlanRejected, match="These columns differ: 'exported_by'"):
         await office.batch(stamped, id_column=None).run()
+
+
+async def test_unchanged_rows_finish_before_the_error(office: Office, tmp_path: Path) -> None:
+    path = write(tmp_path / "in.jsonl", rows := contracts(20))
+    await office.batch(contracts(5)).run()
+    with pytest.raises(InvalidConfig, match="1 rows have changed or left since the plan"):
+        await office.batch(path).run(on_plan=lambda _: write(path, rows[:-1]))
+    assert (await office.batch(None).status()).succeeded == 19
+
+
+async def test_pipe_is_read_once(office: Office, tmp_path: Path) -> None:
+    await office.batch(contracts(5)).run()
+    os.mkfifo(pipe := tmp_path / "in.jsonl")
+    threading.Thread(target=write, args=(pipe, contracts(20)), daemon=True).start()
+    # A second reading then fails, instead of waiting for a writer.
+    status = await office.batch(tmp_path).run(on_plan=lambda _: pipe.unlink())
+    assert status.succeeded == 20
