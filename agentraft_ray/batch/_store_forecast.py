@@ -97,7 +97,9 @@ class StoreForecaster:
         memory = await self._logs.store.memory() if rows else None
         if memory is None:
             return StoreForecast()
-        row = await self._measured() or _Row(0, steps * _STEP_BYTES, _ENTRY_BYTES)
+        # A nightly run that adds a few rows should not wait for the archive.
+        measured = await self._measured() if rows > _MEASURED_ROWS else None
+        row = measured or _Row(0, steps * _STEP_BYTES, _ENTRY_BYTES)
         row = row.with_task((new.size + again * row.task) / rows)
         is_sealed = await self._is_sealed(self._head.size + new.rows)
         whole = self._whole_rows(rows) if memory.has_archive else rows
