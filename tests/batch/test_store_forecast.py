@@ -54,10 +54,10 @@ async def plan_of_run(batch: AsyncBatch, **options: Any) -> BatchPlan:
 
 
 def used_bytes(server: TestServer) -> int:
+    """Return the memory of all keys. Unlike `used_memory`, it has no buffers, which fluctuate."""
     with server.client() as client:
-        memory: Any = client.info("memory")
-    buffers = memory["mem_not_counted_for_evict"] + memory["mem_clients_normal"]
-    return int(memory["used_memory"] - buffers)
+        sizes: list[Any] = [client.memory_usage(key, samples=0) for key in client.scan_iter()]
+    return sum(filter(None, sizes))
 
 
 @pytest.mark.parametrize("sample", [None, 10])
@@ -87,7 +87,7 @@ async def test_finished_rows_predict_the_growth(server: TestServer, size: int, c
         plan = await batch.plan()
         before = used_bytes(server)
         await batch.run()
-        assert plan.store_bytes == pytest.approx(used_bytes(server) - before, rel=0.25)
+        assert 0.9 < (plan.store_bytes or 0) / (used_bytes(server) - before) < 1.4
         assert (await batch.plan()).store_bytes is None
     async with copier(server.url, "2") as coordinator:
         retry = await batch_of(coordinator, None).plan("retry", stale=True)
