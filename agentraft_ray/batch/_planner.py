@@ -23,6 +23,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._dropped_columns import DroppedColumns, cells_of, stored_tasks
+from agentraft_ray.batch._extrapolation import Inputs
 from agentraft_ray.batch._forecast import CostForecast, Forecaster
 from agentraft_ray.batch._input import InputRow, RowReader, is_content_id
 from agentraft_ray.batch._jobs.steps import describe_jobs
@@ -31,10 +32,13 @@ from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
-from agentraft_ray.batch._revisions import claimed, compared, left, may_store_task, placed, queued
+from agentraft_ray.batch._revisions import claimed, compared, left, placed, queued
 from agentraft_ray.batch._row_checksum import RowChecksum
+from agentraft_ray.batch._row_costs import task_size
 from agentraft_ray.batch._selection import Selection
+from agentraft_ray.batch._settled_rows import SettledRows
 from agentraft_ray.batch._spool import RowEdit, Spool
+from agentraft_ray.batch._store_forecast import StoreForecast, StoreForecaster
 from agentraft_ray.batch._turnover import Turnover, spread_rows
 from agentraft_ray.batch._versions import has_same_work, mixed_rows
 from agentraft_ray.batch._withdrawal import update_inbox
@@ -79,7 +83,6 @@ class PlanRequest:
         selection: The rows to run again as `redo` describes, or None to run the new rows.
         settings: The settings with which the input is read.
         is_version_chosen: Whether the command itself asks for this version beside others.
-        has_bound: Whether a step of the pipeline has an error bound.
         new_checks: The comparison with the pipeline, or None if its plan is unknown.
         sample: The number of random rows to start, or 0 for all rows.
         compiled: The pipeline, or None in a process that only queues rows.
@@ -92,7 +95,6 @@ class PlanRequest:
     redo: Redo
     settings: BatchSettings
     is_version_chosen: bool = False
-    has_bound: bool = False
     shows_progress: bool = False
     new_checks: NewChecks | None = None
     sample: int = 0
@@ -108,6 +110,7 @@ class Planner:
         self._head = head
         self._request = request
         self._spool = Spool(logs)
+        self._settled = SettledRows(table, head.size, self._spool, self._restarting_among)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
         self._held_ids: list[str] = []
@@ -132,6 +135,7 @@ class Planner:
         self._expired: set[int] = set()
         self._turnover = Turnover(logs, table, request.settings, head.size)
         self._forecaster = Forecaster(logs, table, request.version)
+        self._store_forecaster = StoreForecaster(logs, table, head, request.version)
         self._removed_columns: set[str] = set()
         self._dropped_columns: set[str] = set()
         self.sample_end = ""  # See `Head`. It is known after `plan`.
@@ -235,7 +239,6 @@ class Planner:
                 await check_ids(self._table, rows[0])
             is_first = False
             positions = await self._table.positions_of([row.key for row in rows])
-            settled = await self._settled_among(rows, positions)
             for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
@@ -250,35 +253,24 @@ class Planner:
                 self._has_documents |= row.is_document and not is_reference
                 if position is not None or adds or row.is_document:
                     starts = adds and position is None
-                    self._add_row(replace(row, rank=rank), position, settled, starts=starts)
+                    await self._add_row(replace(row, rank=rank), position, starts=starts)
             advance(len(rows))
         self._has_input = not is_reference
         self._has_reference = is_reference
 
-    async def _settled_among(
-        self, rows: Sequence[InputRow], positions: dict[str, int]
-    ) -> dict[int, Entry]:
-        """Return the rows of the batch that can be compared without a task, by position.
+    async def _restarting_among(self, entries: Sequence[Entry]) -> set[int]:
+        """Return the positions of the rows whose logs have expired, if they may run again."""
+        if self._request.selection is None:
+            entries = [entry for entry in entries if entry.redo or entry.is_gone]
+        return await self._expired_among(entries)
 
-        If such a row changes meanwhile, it is held like an invalid row until the next plan.
-        """
-        by_key = {row.key: row for row in rows}
-        entries = await self._table.entries([*positions.values()])
-        expired = await self._expired_among(entries)
-        return {
-            entry.position: entry
-            for entry in entries
-            if entry.position not in expired and not may_store_task(entry, by_key[entry.key])
-        }
-
-    def _add_row(
-        self, row: InputRow, position: int | None, settled: dict[int, Entry], *, starts: bool
-    ) -> None:
+    async def _add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
         """Spool a row, with its task only if no log and no second reading can supply that."""
+        settled = None if position is None else await self._settled.find(row, position)
         is_deferred = False
-        if position in settled and settled[position].log_index:
+        if settled is not None and settled.has_log:
             row = replace(row, task=None)
-        elif position is None or position in settled:
+        elif position is None or settled is not None:
             is_deferred = self._defers(row)
         self._spool.add_row(row, position, starts=starts, is_deferred=is_deferred)
 
@@ -287,7 +279,7 @@ class Planner:
         if self._reopen is None or (row.task and row.task.locations):
             return False
         if row.task is not None:
-            self._copied_bytes += len(row.task.goal) + len(row.task.inputs)
+            self._copied_bytes += task_size(row.task)
         return self._copied_bytes > _MAX_COPIED_BYTES
 
     def note_unreadable(self, error: Exception) -> None:
@@ -299,11 +291,14 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
+            store = await self._store_forecast(await user_threads.run(self._stream.expected_tasks))
             return BatchPlan(
                 new=self._stream.total,
                 skipped=self._skipped,
                 jobs=self._jobs(),
                 forecast=self._forecaster.without_rows(self._stream.total),
+                store_bytes=store.size_bytes,
+                store_warning=store.warning,
             )
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
@@ -315,12 +310,15 @@ class Planner:
                 async for entries in chunks:
                     await self._narrow(entries)
                     self._forecaster.note(entries)
+                    self._store_forecaster.note(entries)
                     for entry in entries:
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
                     await self._count_queued_rows()
                     advance(len(entries))
         stops = await self._turnover_stops() | self._stops()
+        # A sample is the time to learn that the other rows will not fit.
+        store = await self._store_forecast(self._spool.unstarted("task_size"))
         if self._request.sample:
             self._draw_sample()
         return BatchPlan(
@@ -335,7 +333,17 @@ class Planner:
             jobs=self._jobs(),
             stops=stops,
             forecast=await self._forecast(),
+            store_bytes=store.size_bytes,
+            store_warning=store.warning,
         )
+
+    async def _store_forecast(self, new: Inputs | None) -> StoreForecast:
+        if new is None:
+            return StoreForecast()
+        compiled = self._request.compiled
+        again = self._counts["again"] + self._counts["checked"]
+        steps = 1 if compiled is None else compiled.plan.size
+        return await self._store_forecaster.forecast(new, again, steps)
 
     async def _forecast(self) -> CostForecast | None:
         inputs = self._spool.unstarted()
@@ -483,7 +491,9 @@ class Planner:
         self._counts["again"] += 1
         self._count_effects(new)
         self._counts["discarded_samples"] += "samples" in new.redo.forgets
-        self._counts["uncovered"] += self._request.has_bound and not new.input_changed
+        compiled = self._request.compiled
+        has_bound = bool(compiled and compiled.plan.covered)
+        self._counts["uncovered"] += has_bound and not new.input_changed
         is_kept = "decisions" not in new.redo.forgets
         self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
 
