@@ -650,6 +650,7 @@ class Planner:
     async def apply(self) -> None:
         """Record the renames and changed inputs, and queue the rows that run again."""
         for renames in self._spool.renames():
+            await self._table.sealer.keep_up()
             await self._table.transact(partial(rename_rows, renames))
         for edits in self._spool.edits():
             rows = [self._spool.row_at(edit.position) for edit in edits]

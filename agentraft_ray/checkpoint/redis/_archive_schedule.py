@@ -28,7 +28,7 @@ from agentraft_ray.checkpoint.redis._archiver import (
     FILE_BYTES,
     MAX_RUN_BYTES,
     Archiver,
-    Candidate,
+    ListedRun,
     Metas,
 )
 from agentraft_ray.checkpoint.redis._scripts import Keys, lua
@@ -293,7 +293,7 @@ class ArchiveSchedule:
             return Backlog(0, 0)
         metas = await self._metas([run_id.decode() for run_id, _ in sample])
         candidates = [
-            Candidate(RunPlace(int(float(score)), run_id.decode()), meta)
+            ListedRun(RunPlace(int(float(score)), run_id.decode()), meta)
             for (run_id, score), meta in zip(sample, metas, strict=True)
             if isinstance(meta, RunMeta) and meta.size_bytes <= MAX_RUN_BYTES
         ]

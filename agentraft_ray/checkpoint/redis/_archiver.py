@@ -56,8 +56,8 @@ __all__ = [
     "MAX_RUN_BYTES",
     "MAX_SEALED_ROW_BYTES",
     "Archiver",
-    "Candidate",
     "Exported",
+    "ListedRun",
     "Metas",
     "in_thread",
 ]
@@ -91,7 +91,7 @@ _LOCK_POLL_S = 0.05
 _LOCK = lua("archiver_lock")
 
 
-class Candidate(NamedTuple):
+class ListedRun(NamedTuple):
     """A finished run, and its position in the run index."""
 
     position: RunPlace
@@ -209,7 +209,7 @@ class Archiver:
             if file.is_pending and file.entry and not file.entry.page:
                 await self._recover(file)
         written: list[tuple[int, int]] = []
-        strays: list[Candidate] = []
+        strays: list[ListedRun] = []
         until_us = math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999
         async for candidates in self._backlog(until_us, strays, awaits_seals=awaits_seals):
             exported = [
@@ -228,7 +228,7 @@ class Archiver:
 
     # --- Reading from the server ---
 
-    async def awaiting_seal(self, candidates: Sequence[Candidate], now_s: float) -> set[str]:
+    async def awaiting_seal(self, candidates: Sequence[ListedRun], now_s: float) -> set[str]:
         """Return the ids of the runs that are expected to move with the pages of their rows."""
         run_ids = [
             position.run_id
@@ -241,13 +241,13 @@ class Archiver:
         return await self._sealed.awaiting(run_ids)
 
     async def _backlog(
-        self, until_us: int, strays: list[Candidate], *, awaits_seals: bool
-    ) -> AsyncIterator[list[Candidate]]:
+        self, until_us: int, strays: list[ListedRun], *, awaits_seals: bool
+    ) -> AsyncIterator[list[ListedRun]]:
         """Yield the finished runs, oldest first, in groups that each fill one file.
 
         Runs that are already archived but still indexed are added to `strays`.
         """
-        found: list[Candidate] = []
+        found: list[ListedRun] = []
         size = 0
         after = "-inf"
         while positions := await self._positions(after, until_us):
@@ -259,9 +259,9 @@ class Archiver:
                 if position.run_id in left:
                     continue
                 if meta.archived is not None:
-                    strays.append(Candidate(position, meta))
+                    strays.append(ListedRun(position, meta))
                     continue
-                found.append(Candidate(position, meta))
+                found.append(ListedRun(position, meta))
                 size += meta.size_bytes
                 if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
                     yield found
@@ -270,14 +270,14 @@ class Archiver:
         if found:
             yield found
 
-    async def _candidates(self, positions: Sequence[RunPlace]) -> list[Candidate]:
+    async def _candidates(self, positions: Sequence[RunPlace]) -> list[ListedRun]:
         candidates = []
         metas = await self._metas([position.run_id for position in positions])
         for position, meta in zip(positions, metas, strict=True):
             if isinstance(meta, StoreUnavailable):
                 raise meta
             if isinstance(meta, RunMeta) and await self._is_movable(position.run_id, meta):
-                candidates.append(Candidate(position, meta))
+                candidates.append(ListedRun(position, meta))
         return candidates
 
     async def _positions(self, after: str, until_us: int) -> list[RunPlace]:
@@ -307,7 +307,7 @@ class Archiver:
             return False
         return True
 
-    async def export(self, candidates: Sequence[Candidate]) -> list[Exported]:
+    async def export(self, candidates: Sequence[ListedRun]) -> list[Exported]:
         """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
 
         async def fetch(client: Any) -> list[Any]:
@@ -418,7 +418,7 @@ class Archiver:
             # Otherwise another machine or an unmounted volume may have the file.
             await self._catalog.abandon(file.name, file.entry)
 
-    async def _restore(self, strays: Sequence[Candidate]) -> None:
+    async def _restore(self, strays: Sequence[ListedRun]) -> None:
         """Finish copying runs back from the archive after an interrupted retry.
 
         The runs can then be archived again.

@@ -34,8 +34,8 @@ from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveS
 from agentraft_ray.checkpoint.redis._archiver import (
     MAX_SEALED_ROW_BYTES,
     Archiver,
-    Candidate,
     Exported,
+    ListedRun,
     Metas,
     in_thread,
 )
@@ -61,7 +61,7 @@ class _Selection(NamedTuple):
     """The rows of one seal, as keys by position, and their runs."""
 
     keys: dict[int, str]
-    runs: list[Candidate]
+    runs: list[ListedRun]
 
 
 class PageWriter:
@@ -213,7 +213,7 @@ class PageWriter:
                 size_bytes += row_bytes
         return selection
 
-    async def _families(self, batch: str, keys: Sequence[str]) -> list[list[Candidate]]:
+    async def _families(self, batch: str, keys: Sequence[str]) -> list[list[ListedRun]]:
         """Return the finished runs of each row that are on the server."""
         table = self._keys.table(BATCH_TABLE_PREFIX + batch)
         fields = [f"d{key}" for key in keys]
@@ -232,7 +232,7 @@ class PageWriter:
         ]
         metas = await self._metas([place.run_id for place in places])
         runs = {
-            place.run_id: Candidate(place, meta)
+            place.run_id: ListedRun(place, meta)
             for place, meta in zip(places, metas, strict=True)
             if isinstance(meta, RunMeta)
             and meta.status == "finished"
