@@ -1,4 +1,4 @@
-"""The fork that replaces a child run that runs again. See decisions 0133 and 0144."""
+"""The fork that replaces a child run that runs again. See decision 0133."""
 
 from __future__ import annotations
 

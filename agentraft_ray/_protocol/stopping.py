@@ -1,4 +1,4 @@
-"""Rules for stopping the work that a rollback will remove. See decision record 0140.
+"""Rules for stopping the work that a rollback will remove. See decision record 0132.
 
 One attempt leads the stop. It ends the other attempts, has the host stop their child runs, and
 waits for the effects in flight. `RunState.is_stopped` keeps the steps from starting again.

@@ -1,4 +1,4 @@
-"""Prepares the pages of PDFs and images for all models and reviewers. See decision 0136.
+"""Prepares the pages of PDFs and images for all models and reviewers. See decision 0122.
 
 Everything here blocks, and the module needs the extra ``files``.
 """

@@ -1,4 +1,4 @@
-"""The ids by which verdicts record their checks. See decision 0166.
+"""The ids by which verdicts record their checks. See decision 0148.
 
 The id of a member of a step's verifier is the id of its `identity`. If the member runs the user's
 code, a dot and a digest of that code and of its immutable arguments follow.

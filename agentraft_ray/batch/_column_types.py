@@ -1,4 +1,4 @@
-"""The types of a table's output columns, which may be nested. See decision 0137."""
+"""The types of a table's output columns, which may be nested. See decision 0124."""
 
 from __future__ import annotations
 

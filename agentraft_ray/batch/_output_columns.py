@@ -1,4 +1,4 @@
-"""The output columns of a batch whose output type changes over time. See decision 0139."""
+"""The output columns of a batch whose output type changes over time. See decision 0124."""
 
 from __future__ import annotations
 

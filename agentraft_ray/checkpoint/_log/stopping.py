@@ -1,7 +1,7 @@
 """The stopping of child runs, after a blame or when their step no longer waits for them.
 
 A stopped child is a cancelled run whose ledger rejects new effects. It keeps its calls, answers and
-approvals, and continues if a step requests it again. See decision record 0140.
+approvals, and continues if a step requests it again. See decision record 0132.
 """
 
 from __future__ import annotations
