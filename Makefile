@@ -130,7 +130,7 @@ types: $(DEV) ## Check types with mypy
 	@files=$$(find -L $(SOURCES) -name '*.py' | wc -l); $(RUN) mypy $(SOURCES) | \
 		awk -v expected="no issues found in $$files source" '{print} $$0 ~ expected {ok=1} END {exit !ok}'
 
-docs: $(DEV) ## Build the documentation into build/site
+docs: $(DEV) ## Build the documentation and its llms.txt into build/site
 	@$(RUN) zensical build --strict --clean
 
 ##@ Campaigns and benchmarks

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,6 +82,24 @@ def test_navigation_lists_every_page_once() -> None:
     index = (DOCS / "decisions" / "index.md").read_text()
     indexed = {f"decisions/{target}" for target in _LINK.findall(index)}
     assert indexed == decisions, "Add the decision to docs/decisions/index.md."
+
+
+@pytest.mark.slow
+def test_llms_txt_leads_to_every_page(tmp_path: Path) -> None:
+    pytest.importorskip("zensical")
+    shutil.copytree(DOCS, tmp_path / "docs")
+    # Rendering the docstrings would take most of the time.
+    settings = (ROOT / "zensical.toml").read_text().partition("[project.plugins.mkdocstrings")[0]
+    (tmp_path / "zensical.toml").write_text(settings)
+    subprocess.run([sys.executable, "-m", "zensical", "build"], cwd=tmp_path, check=True)
+
+    site = tmp_path / "build" / "site"
+    listed = re.findall(r"\]\(<(.*?)>\)", (site / "llms.txt").read_text())
+    pages = set(nav_pages(tomllib.loads(settings)["project"]["nav"]))
+    assert sorted(listed) == sorted(pages - {"decisions/index.md"})
+    for page in listed:
+        title = (DOCS / page).read_text().splitlines()[0]
+        assert title in (site / page).read_text()
 
 
 def test_reference_covers_every_public_name() -> None:

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import csv
 import re
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
-from PIL import Image
 
-from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray._cli.main import main as agentraft
+from agentraft_ray.client import Client
+from agentraft_ray.evaluation import Audit
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
+from tests.docs.docstrings import hosted_models, typed
+from tests.evaluation.training.tickets import number_in, text, truth
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-# tests/evaluation/training/with_torch/test_classifier.py runs the last example.
-LOOP, DOCUMENTS, GUARD, TRAINED = re.findall(
+# tests/evaluation/training/with_torch/test_readme.py runs FIRST_STAGE.
+LOOP, SAMPLE, EXPERIMENT, FIRST_STAGE, GUARD = re.findall(
     r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL
 )
 
@@ -29,7 +33,6 @@ async def output_of(code: str, replies: list[Reply], folder: Path) -> str:
         environment = {
             "OPENAI_API_KEY": "test",
             "OPENAI_BASE_URL": server.base_url("openai"),
-            "ANTHROPIC_BASE_URL": server.base_url("anthropic"),
             "PYTHONPATH": str(README.parent),
         }
         process = await asyncio.create_subprocess_exec(
@@ -45,14 +48,54 @@ async def test_check_rolls_back_an_earlier_step(tmp_path: Path) -> None:
     assert await output_of(LOOP, replies, tmp_path) == "[100, -30] 1\n"
 
 
-@pytest.mark.parametrize(("total", "status"), [(18.0, "succeeded"), (13.0, "waiting")])
-async def test_receipt_ships_if_the_models_agree(total: float, status: str, tmp_path: Path) -> None:
-    (tmp_path / "receipts").mkdir()
-    Image.new("L", (40, 50)).save(tmp_path / "receipts" / "01.pdf")
-    replies = [Reply(verdict={"shop": "Kiosk", "total": value}) for value in (18, total)]
-    await output_of(DOCUMENTS, replies, tmp_path)
-    (row,) = csv.DictReader((tmp_path / "receipts.csv").read_text().splitlines())
-    assert row["status"] == status
+def write_tickets(count: int) -> None:
+    """Write the README's input. Half of the tickets belong to each of its two teams."""
+    numbers = [number for number in range(count * 2) if truth(number) != "login"][:count]
+    Path("tickets.csv").write_text("\n".join(["text", *map(text, numbers)]))
+
+
+def ticket_number(request: ProviderRequest) -> int:
+    """Return the number of the ticket in a request."""
+    return int(re.findall(r"Choose the team: [a-z ]+(\d+)", str(request.body))[0])
+
+
+def run_command(start: str) -> None:
+    """Run the README's command that begins with these words."""
+    (command,) = re.findall(rf"`agentraft ({start} .*?)`", README.read_text())
+    with pytest.raises(SystemExit, match=r"^0$"):
+        agentraft(command.split())
+
+
+async def label_sample() -> None:
+    """Enter the right answers, as the reader would in the monitor."""
+    async with Client("embedded") as client:
+        audit = Audit(client, "june")
+        for row in await audit.unlabelled(None):
+            await audit.label(row.run_id, value=truth(number_in(row.inputs["text"])))
+
+
+def test_experiment_finds_the_better_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "store"))
+    write_tickets(30)
+
+    def reply(request: ProviderRequest) -> Reply:
+        number = ticket_number(request)
+        if request.body["model"].startswith("gpt"):
+            return typed("delivery")
+        return typed(truth(number))
+
+    program: dict[str, Any] = {"__name__": "example"}
+    with hosted_models(reply):
+        exec(SAMPLE, program)
+        run_command("batch audit")
+        asyncio.run(label_sample())
+        exec(EXPERIMENT, program)
+    report = capsys.readouterr().out
+    assert "Verdict: better." in report
+    assert "15 of 30 rows differ." in report
 
 
 async def test_guard_blocks_refunds_beyond_the_total(tmp_path: Path) -> None:

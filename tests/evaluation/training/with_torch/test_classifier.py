@@ -6,7 +6,6 @@ import asyncio
 import json
 import math
 import random
-import re
 import shutil
 import threading
 from pathlib import Path
@@ -15,7 +14,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext, Task, Vote, llm, wrap
-from agentraft_ray._cli.main import main as agentraft
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, measure_verifier, train_verifier
 from agentraft_ray.taxonomy import score_of
@@ -23,7 +21,7 @@ from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from agentraft_ray.verifier import LabelledCase, TrainedVerifier
 from benchmarks.__main__ import main as benchmarks
 from tests.docs.docstrings import examples_of, hosted_models, run_example, typed
-from tests.docs.test_readme import README, TRAINED
+from tests.docs.test_readme import run_command
 from tests.evaluation.training.tickets import (
     Team,
     guess,
@@ -58,7 +56,9 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "model"
 
 
-def test_readme_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trained_verifier_checks_its_own_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "store"))
     Path("tickets.csv").write_text("\n".join(["text", *map(text, range(60))]))
@@ -72,10 +72,10 @@ def test_readme_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     with hosted_models(reply), wrap(Step("sort", prompt), store="embedded") as shop:
         batch = shop.batch("tickets.csv", name="june")
         batch.run()
-        (command,) = re.findall(r"`agentraft (verifier train .*?)`", README.read_text())
-        with pytest.raises(SystemExit, match=r"^0$"):
-            agentraft(command.split())
-        exec(TRAINED, {"Step": Step, "wrap": wrap, "sort": prompt})
+        run_command("verifier train")
+        checked = Step("sort", prompt, verifier=TrainedVerifier("./models/teams"))
+        with wrap(checked, store="embedded") as checking:
+            checking.batch("tickets.csv", name="june").retry(stale=True)
         doubted = batch.rows(status="waiting", with_inputs=True)
     numbers = [number_in(row.inputs["text"]) for row in doubted]
     assert numbers
