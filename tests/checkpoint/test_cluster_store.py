@@ -221,3 +221,18 @@ async def test_embedded_store_of_another_machine_is_rejected(
     spec = msgspec.structs.replace(peer.spec, machine="elsewhere")
     with pytest.raises(InvalidConfig, match="redis://"):
         ClusterStore(spec, peer)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+async def test_only_a_shared_archive_has_pages(tmp_path: Path, is_shared: bool) -> None:
+    spec = StoreSpec.embedded(tmp_path, archive=str(tmp_path / "mounted"))
+    # On another machine, the same path would be another directory.
+    own = spec if is_shared else msgspec.structs.replace(spec, archive=str(tmp_path / "local"))
+    peer = ActorPeer(spec)
+    store = ClusterStore(own, peer)
+    try:
+        assert await store.pages.can_seal() == is_shared
+        assert not list(tmp_path.rglob("*.tmp"))
+    finally:
+        await store.close()
+        await peer.close()

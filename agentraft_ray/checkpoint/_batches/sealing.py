@@ -19,12 +19,13 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.errors import BatchNotFound, StoreError
 
-__all__ = ["MIN_BATCH_ROWS", "SealPage", "Sealer", "has_pages", "is_sealable", "seal_page"]
+__all__ = ["MIN_BATCH_ROWS", "SealPage", "Sealer", "has_pages", "seal_page"]
 
 MIN_BATCH_ROWS = PAGE_ROWS
 """The size from which a batch is sealed. A smaller one uses little memory, and needs no pyarrow."""
 
 _MAX_BACKLOG_ROWS = 2 * PAGE_ROWS  # Writers wait for the seals beyond this many rows.
+_BUSY_PAGE_ROWS = PAGE_ROWS // 2  # This many rows do not wait for a running row of their page.
 _MEMORY_CHECK_ROWS = 64  # The rows between checks of the server's memory, while seals fail.
 _MAX_ROUNDS = 32  # The seals of one page at one time. Each may conflict, or take part of the rows.
 _MIN_BACKOFF_S = 1.0
@@ -78,7 +79,7 @@ class _StoredEntry(msgspec.Struct):
 _decode_entry = msgspec.msgpack.Decoder(_StoredEntry).decode
 
 
-def is_sealable(entry: _Entry) -> bool:
+def _is_sealable(entry: _Entry) -> bool:
     """Return True if a row has succeeded, even if it is queued to run again."""
     if entry.status == "pending" and entry.redo is not None:
         return entry.redo.status == "succeeded"
@@ -109,7 +110,7 @@ async def seal_page(logs: RunLogs, batch: str, number: int) -> bool:
             position: _decode_entry(fields.decrypt(salt, f"r{position}", data))
             for position, data in rows.entries.items()
         }
-        keys = {position: entry.key for position, entry in entries.items() if is_sealable(entry)}
+        keys = {position: entry.key for position, entry in entries.items() if _is_sealable(entry)}
         if not keys or await pages.seal(rows, keys):
             return True
     return False
@@ -130,7 +131,8 @@ class Sealer:
         self.shortage = ""
         self._pages = logs.store.pages
         self._table = table
-        self._written = Counter[int]()  # The number of rows in each page.
+        self._written = Counter[int]()  # The number of rows to seal in each page.
+        self._changed = set[int]()  # The pages that may have become complete.
         self._backlog = 0  # The number of rows since a writer has last waited for the seals.
         self._enabled = b""  # The salt of the batch, once it is known to be sealed.
         self._lock = asyncio.Lock()
@@ -140,21 +142,27 @@ class Sealer:
         self._warning = ThrottledWarning()
 
     def note(self, entries: Iterable[_Entry]) -> None:
-        """Remember rows that are on the server, and can be sealed."""
+        """Remember rows that were written."""
         if self._pages is not None:
             for entry in entries:
-                self._written[entry.position // PAGE_ROWS] += 1
-                self._backlog += 1
+                number = entry.position // PAGE_ROWS
+                count = _is_sealable(entry)
+                self._changed.add(number)
+                self._written[number] += count
+                self._backlog += count
 
     def note_pages(self, positions: Iterable[int]) -> None:
         """Remember the pages of some rows, which another process may have left on the server."""
         if self._pages is not None:
-            self._written.update({position // PAGE_ROWS: 0 for position in positions})
+            numbers = {position // PAGE_ROWS for position in positions}
+            self._changed |= numbers
+            self._written.update(dict.fromkeys(sorted(numbers), 0))
 
     async def seal(self, *, only_complete: bool = False) -> None:
-        """Seal the remembered pages in which no row is running, after any seal in progress.
+        """Seal the remembered pages, after any seal in progress.
 
-        With `only_complete`, pages that have pending rows or room for more rows are left for later.
+        A page with a running row is left for later, unless many of its rows were written. With
+        `only_complete`, so is every page that has unfinished rows or room for more rows.
         """
         async with self._lock:
             await self._try_sealing(only_complete=only_complete)
@@ -204,12 +212,20 @@ class Sealer:
             if not await self._is_enabled():
                 self._backlog = 0
                 return
-            statuses = await self._table.page_statuses(list(self._written))
+            numbers = [it for it in self._written if it in self._changed or not only_complete]
+            self._changed.clear()
+            await self._seal_among(numbers, only_complete=only_complete)
         except BatchNotFound:
             self._written.clear()
-            return
-        for number, page in statuses.items():
-            if "running" in page or (only_complete and "pending" in page):
+        except StoreError:
+            self._changed.update(self._written)
+            raise
+
+    async def _seal_among(self, numbers: Sequence[int], *, only_complete: bool) -> None:
+        for number, page in (await self._table.page_statuses(numbers)).items():
+            if only_complete and not page.isdisjoint(("pending", "running")):
+                continue
+            if "running" in page and self._written[number] < _BUSY_PAGE_ROWS:
                 continue
             # A page that fails moves to the end, so that it does not block the others.
             rows = self._written.pop(number, 0)
@@ -221,11 +237,14 @@ class Sealer:
                     self._backlog = max(0, self._backlog - rows)
                 else:
                     self._written[number] += rows
+                    self._changed.add(number)
 
     async def _is_enabled(self) -> bool:
         """Return True if this process seals the batch, and tell the store the first time."""
+        if self._pages is None:
+            return False
         head = await self._table.head(_HEAD_AGE_S)
-        if self._pages is None or not has_pages(self._table.name, head):
+        if not has_pages(self._table.name, head):
             return False
         if self._enabled == head.salt:
             return True

@@ -643,6 +643,27 @@ async def test_no_command_brings_the_batch_back(
     assert (await batch_of(plain).status()).pending == size - 1
 
 
+@pytest.mark.usefixtures("forced")
+async def test_slow_row_does_not_keep_its_page(
+    start: Wrap, server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sealing, "_MAX_BACKLOG_ROWS", 4)
+    monkeypatch.setattr(sealing, "_BUSY_PAGE_ROWS", 2)
+    released = asyncio.Event()
+
+    async def read_slowly(ctx: StepContext) -> str:
+        if ctx.task.id == "0":
+            await released.wait()
+        elif ctx.task.id == "19":
+            kept.append(on_server(server)["logs"])
+            released.set()
+        return ctx.task.id
+
+    kept = list[int]()
+    await batch_of(start(Step("read", read_slowly)), rows(20), max_concurrency=2).run()
+    assert kept[0] < 10
+
+
 # --- Erasure and retention ---
 
 
