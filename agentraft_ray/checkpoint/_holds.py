@@ -251,10 +251,11 @@ async def _prune_sealed(
     assert store.pages is not None
     if not {*await store.pages.run_ids(page)}.issubset(unneeded):
         return False
-    if not dry_run:
-        await store.pages.delete_logs(page)
-        await store.schedule_sweeps({PAGE_SWEEP + str(page): 0})
-    return True
+    if dry_run:
+        return True
+    is_deleted = await store.pages.delete_logs(page)
+    await store.schedule_sweeps({PAGE_SWEEP + str(page): 0})
+    return is_deleted
 
 
 def _recheck_s(period_s: float) -> float:

@@ -271,3 +271,12 @@ async def test_erasure_covers_a_seal_that_ends_between_two_of_its_files(
     await store.erase_runs([erased])
     await store.erase_files([erased], dry_run=False)
     assert open_dataset(tmp_path).to_table()["run_id"].to_pylist() == [kept]
+
+
+async def test_prune_reports_a_page_that_has_just_changed_as_kept(store: Any) -> None:
+    run_id = (await sealed_run(store)).run_id
+    await store.delete_batch()
+    after_first_call(store._archiver, "is_referenced", lambda: store._sealed.release(run_id))
+    report = await stores.prune(store)
+    assert (report.run_ids, report.kept) == ((), 1)
+    assert len(await store.read(run_id)) == 3
