@@ -170,7 +170,7 @@ class PageWriter:
             store=self._calls.shown_url,
             page=str(rows.page),
         )
-        # An erasure revokes the registration, so it precedes every read of the rows' data.
+        # The registration comes first, so that every file that may have data is in the catalog.
         await self._catalog.announce(name, registered)
         old = await self._file_of(rows.state)
         selection = await self._select(rows.page.batch, keys)
