@@ -41,6 +41,7 @@ os.environ.setdefault("RAY_worker_niceness", "5")
 # Tests that start Ray take longest, so they run first. They use two processes, because more would
 # starve the other tests.
 RAY_GROUPS = {
+    "tests/ray/test_cheaper_batch.py": "own rays",
     "tests/ray/test_programs.py": "own rays",
     "tests/ray/test_ray_data.py": "own rays",
     "tests/ray/test_telemetry.py": "own rays",
@@ -63,6 +64,7 @@ SLOW_PATHS = (
     "tests/examples/test_addresses.py",
     "tests/hosts",
     "tests/operations",
+    "tests/ray/test_cheaper_batch.py",
     "tests/ray/test_fleet.py",
     "tests/ray/test_serve_secrets.py",
     "tests/ray/test_unequal_cluster.py",
