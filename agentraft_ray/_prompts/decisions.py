@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from agentraft_ray._prompts.classes import Guess, OutputClasses
 from agentraft_ray._prompts.servers import require_provider
-from agentraft_ray._providers import ProviderConfig, base_url_in, use_client
+from agentraft_ray._providers import ProviderConfig, base_url_in, use_client, without_secrets
 from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.decisions import (
     DecisionClient,
@@ -20,6 +20,7 @@ from agentraft_ray._providers.decisions import (
     warn_about_alias,
 )
 from agentraft_ray._util.outages import KnownOutage, Outage
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray.errors import AgentRaftError
@@ -54,6 +55,7 @@ class DecisionModel:
         self._config = config
         self._classes = classes
         self._render = render
+        self._rejected = ThrottledWarning()
         self._questions("")
 
     def training_counts(self, min_probability: float) -> None:
@@ -76,18 +78,22 @@ class DecisionModel:
         texts = [part for part in parts if isinstance(part, str)]
         if len(texts) < len(parts):
             return "it receives only text, and the prompt has a file"
-        ask = lasting(self._ask)
+        is_last = ctx.voter in ctx.voters[-1]
+
+        async def ask(system: str, prompt: str) -> str:
+            return await self._ask(system, prompt, is_last=is_last)
+
         reply = json.loads(
-            await ctx.call(ask, system, "".join(texts), name=self.identity, kind="model")
+            await ctx.call(lasting(ask), system, "".join(texts), name=self.identity, kind="model")
         )
         return reply["abstention"] if "abstention" in reply else Guess(**reply)
 
-    async def _ask(self, system: str, prompt: str) -> str:
+    async def _ask(self, system: str, prompt: str, *, is_last: bool) -> str:
         """Return the `Guess` or the reason for an abstention, as JSON."""
         questions = self._questions(system)
         values = {field: options[0] for field, options in self._classes.fields.items()}
         probability = 1.0
-        decision = await self._decide(prompt, questions) if questions else {}
+        decision = await self._decide(prompt, questions, is_last=is_last) if questions else {}
         for field, shares in decision.items():
             if isinstance(shares, str):
                 return json.dumps({"abstention": shares})
@@ -96,7 +102,7 @@ class DecisionModel:
         return json.dumps(Guess(self._classes.output(values), probability)._asdict())
 
     async def _decide(
-        self, state: str, questions: dict[str, DecisionQuestion]
+        self, state: str, questions: dict[str, DecisionQuestion], *, is_last: bool
     ) -> dict[str, list[float] | str]:
         config = self._config
         config = replace(
@@ -114,9 +120,21 @@ class DecisionModel:
             if fault.kind in (FaultKind.TOO_LONG, FaultKind.FILTERED):
                 return {"": f"it cannot read this row: {fault.message}"}
             if (advised := explained(fault)) is fault:
-                raise
+                if is_last or fault.kind is not FaultKind.BAD_REQUEST:
+                    raise
+                return {"": self._rejection(fault)}
             outage = Outage(advised.kind, is_harmless=True, endpoint=config.endpoint)
             raise KnownOutage(f"{config.endpoint}: {advised.message}", outage=outage) from None
         if isinstance(decision, VerifierFault):
             raise AgentRaftError(f"{config.endpoint}: {decision.message}")
         return decision.answers
+
+    def _rejection(self, fault: VerifierFault) -> str:
+        """Warn about a rejected request, and return the reason for the abstention."""
+        message = without_secrets(fault.message, self._config)
+        self._rejected.log(
+            "%s has rejected a request, so the next stage answers, at its own price: %s",
+            self.identity,
+            message,
+        )
+        return f"its server has rejected the request: {message}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -16,7 +17,11 @@ from agentraft_ray._prompts.schemas import (
     schema_of,
 )
 from agentraft_ray._providers.base import ReplyFormat
-from agentraft_ray._providers.responses.reasoning import without_reasoning
+from agentraft_ray._providers.responses.reasoning import (
+    may_have_reasoning,
+    possible_answers,
+    without_reasoning,
+)
 from agentraft_ray._values.content import data_of
 from agentraft_ray._values.quoting import quoted
 from agentraft_ray._values.shapes import shape_of_schema
@@ -71,7 +76,8 @@ class OutputFormat:
 
     def parse(self, reply: str, prompt: str, row: Sequence[str] = ()) -> Any:
         """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
-        answer = without_reasoning(
+        answer = _json_in(reply) if self.instructions and may_have_reasoning(reply) else None
+        answer = answer or without_reasoning(
             reply, prompt, row=row, is_text=not self.instructions, has_answer=_JSON_START.match
         )
         if answer is None:
@@ -102,3 +108,14 @@ class OutputFormat:
             message = f"The reply has the unknown key {quoted(keys[0])}. Use the schema's keys."
             raise OutputRejected(message, output=data)
         return data
+
+
+def _json_in(reply: str) -> str | None:
+    """Return the JSON that ends a reply, even if it or the reasoning quotes a closing tag."""
+    for text in possible_answers(reply):
+        with contextlib.suppress(ValueError):
+            data_of(text)
+            return text
+        if _JSON_START.match(text):  # Any later JSON may be a quotation from the row.
+            break
+    return None

@@ -34,7 +34,7 @@ from agentraft_ray._providers.models import (
     adapted,
     without_marks,
 )
-from agentraft_ray._providers.prompt_cache import PromptMarks, mentions_caching
+from agentraft_ray._providers.prompt_cache import PromptMarks, controls_caching
 from agentraft_ray._providers.registry import (
     DEFAULT_MODELS,
     HOSTED_PROVIDERS,
@@ -362,7 +362,7 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
             mechanism = Mechanism.TOOL
         found = found._replace(
             mechanism=mechanism,
-            accepts_marks=found.accepts_marks and not mentions_caching(config.options_json),
+            accepts_marks=found.accepts_marks and not controls_caching(config.options),
             # Only verdicts are too short for reasoning.
             thinking=found.thinking if reply == VERDICT else Thinking.AS_IS,
             string_formats=bool(reply.plain_json) and mechanism is not Mechanism.PROMPT,

@@ -318,6 +318,7 @@ def model_names(provider: str, model: str, base_url: object = None) -> Iterator[
     yield provider
     if provider == OPENAI_DECISIONS:
         yield "openai"
+        yield from model_keys("openai", [model])
     yield from model_keys(provider, [model])
     url = urlsplit(str(base_url or ""))
     yield from (url.hostname or "", url.netloc.rpartition("@")[2])

@@ -37,7 +37,7 @@ class OpenAIClient(SdkClient):
 
     path = "/chat/completions"
     wire = "openai_chat"
-    stream_fields: ClassVar = {"stream": True, "stream_options": {"include_usage": True}}
+    usage_fields: ClassVar = {"stream_options": {"include_usage": True}}
 
     async def send(
         self,

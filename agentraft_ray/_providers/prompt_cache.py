@@ -22,7 +22,7 @@ from agentraft_ray._providers.models import CacheMark
 from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._values.media_types import Attachment
 
-__all__ = ["PromptMarks", "RecentStarts", "marked_blocks", "mentions_caching", "split_at"]
+__all__ = ["PromptMarks", "RecentStarts", "controls_caching", "marked_blocks", "split_at"]
 
 _Part = str | Attachment
 
@@ -32,14 +32,17 @@ _MAX_MARKS = 4  # The limit of every provider.
 _MAX_WAIT_S = 5.0  # An entry can be read once the provider has begun its reply.
 _PERIOD_S = 150.0  # Two periods are remembered, and the shortest cache lasts five minutes.
 _MAX_STARTS = 50_000  # in one period
+_MARK_FIELDS = frozenset({"cache_control", "cachePoint", "prompt_cache_options"})
 # Whole lines that are not blank, because providers reject blank blocks. Short lines are joined,
 # which limits the hashes of a prompt to one for 80 characters.
 _PIECE = re.compile(r"\s*\S.{0,80}[^\n]*(?:\s*\Z|\n)", re.DOTALL)
 
 
-def mentions_caching(options_json: str) -> bool:
-    """Return whether the user's options control the cache. ``prompt_cache_key`` only routes."""
-    return "cache" in options_json.lower().replace("prompt_cache_key", "")
+def controls_caching(options: object) -> bool:
+    """Return whether the user's options, at any depth, have a field that replaces our marks."""
+    if isinstance(options, dict):
+        return not _MARK_FIELDS.isdisjoint(options) or controls_caching(list(options.values()))
+    return isinstance(options, list) and any(map(controls_caching, options))
 
 
 @dataclass

@@ -16,7 +16,9 @@ from agentraft_ray._providers.registry import HOSTED_PROVIDERS
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.open_files import raise_open_file_limit
-from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray._util.outages import model_fault
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 
 class SdkClient:
@@ -24,7 +26,7 @@ class SdkClient:
 
     path: str
     wire: Wire
-    stream_fields: ClassVar[dict[str, Any]] = {"stream": True}
+    usage_fields: ClassVar[dict[str, Any]] = {}  # They request the usage of a stream.
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
         provider = HOSTED_PROVIDERS[config.provider]
@@ -40,6 +42,7 @@ class SdkClient:
             timeout=config.limits.call_timeout_s,
             http_client=_aiohttp_client(package, config),
         )
+        self._usage_fields = self.usage_fields
         self._timeout_class = package.Timeout
         is_azure = "api-version" in parameters and self._sdk.api_key
         self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
@@ -49,15 +52,38 @@ class SdkClient:
     ) -> Completion | VerifierFault:
         """Send a finished body. The SDK's typed methods would convert it and its response."""
         if config.is_streamed:
-            body = body | self.stream_fields
-        body = merged(body, config.options)
-        # The SDK's timeout applies to each read, so it does not limit a stream.
-        async with asyncio.timeout(timeout_s if config.is_streamed else None):
+            # The SDK's timeout applies to each read, so it does not limit a stream.
+            async with asyncio.timeout(timeout_s):
+                content = await self._stream(body | {"stream": True}, config, timeout_s)
+        else:
+            body = merged(body, config.options)
             content = await self._post_bytes(self.path, body, config, timeout_s)
         if config.is_streamed and not content.lstrip().startswith(b"{"):  # A server may not stream.
             events = list(ServerSentEvents().decode(content + b"\n\n"))
             return streamed_completion(self.wire, events)
         return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
+
+    async def _stream(
+        self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
+    ) -> bytes:
+        """Return a whole stream, which has its usage unless the server rejects that option."""
+        fields = self._usage_fields
+        try:
+            request = merged(body | fields, config.options)
+            return await self._post_bytes(self.path, request, config, timeout_s)
+        except Exception as error:
+            is_named = any(name in str(error) for name in fields)
+            if not is_named or model_fault(error) is not FaultKind.BAD_REQUEST:
+                raise
+        # An error may repeat the whole request, so the option is at fault only if this succeeds.
+        content = await self._post_bytes(self.path, merged(body, config.options), config, timeout_s)
+        self._usage_fields = {}
+        warn_once(
+            "%s rejects %s, so its streams may lack their usage. Their cost is then estimated.",
+            config.endpoint,
+            ", ".join(fields),
+        )
+        return content
 
     async def _post_bytes(
         self, path: str, body: dict[str, Any], config: ProviderConfig, timeout_s: float

@@ -27,7 +27,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._providers.process_permits import check_limit_name
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.declarations import checked_declaration
-from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._util.identity import digest, digest_of_parts, is_experiment_run
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, running_step
@@ -582,6 +582,8 @@ class StepJournal:
         as the refusal of that call.
         """
         max_chars = self.execution.limits.max_payload_bytes
+        if timeout_s is not None and is_experiment_run(self._ctx.run_id):
+            timeout_s = 0.0  # No inbox shows the question, so its default applies.
         question = checked_question(text, options, form, default, timeout_s, max_chars)
         self._check_unrestricted(self.scope, "ask a question")
         scope = parent.child(

@@ -77,6 +77,7 @@ class CostForecast:
             if value is not None and interval is not None:
                 low, high = map(text_of, interval)
                 lines.append(f"  {label}: {text_of(value)} ({low} to {high})")
+        lines.append("  It uses the prices of the finished rows, and excludes rows that run again.")
         if self.missing:
             lines.append(f"  {self.missing}")
         return "\n".join(lines)

@@ -149,7 +149,7 @@ class BatchReport:
             yield f"  Blocked actions: {self.blocked_actions:,}"
         if self.extra_cost.tokens or self.extra_cost.usd != 0:
             yield f"  Extra cost: {cost_text(self.extra_cost)}"
-        if self.cached_share is not None:
+        if self.cached_share:
             yield f"  Input read from the prompt cache: {self.cached_share:.0%}"
         if self.redrawn:
             yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"

@@ -35,12 +35,22 @@ def watch_stages(head: Head, stages: Mapping[str, StageUse]) -> None:
             warning = _warning(name, counts, use.watch.training, "in training")
             watch = replace(watch, warning=warning)
         elif watch.first is None:
-            watch = replace(watch, first=counts)
+            watch = replace(watch, first=counts, warning=_idle_warning(name, counts))
         else:
             origin = f"in the first {watch.first.rows:,} rows"
             warning = _warning(name, counts - watch.first, watch.first, origin)
             watch = replace(watch, warning=warning)
         head.watches = head.watches | {key: watch}
+
+
+def _idle_warning(name: str, counts: StageCounts) -> str:
+    """Return a warning if a stage has always abstained, which is no baseline for drift."""
+    if counts.abstained < counts.rows:
+        return ""
+    return (
+        f"The stage {name!r} has answered none of its first {counts.rows:,} rows, and so saves "
+        "nothing. Check the log for errors of its server, lower min_probability, or remove it."
+    )
 
 
 def _warning(name: str, now: StageCounts, before: StageCounts, origin: str) -> str:

@@ -426,7 +426,8 @@ class Client(DecisionVerbs):
         Args:
             run_ids: The runs to read. By default, all finished runs.
             trust_verifiers: Also return outputs that only a verifier passed or rejected. These
-                labels repeat that verifier's errors.
+                labels repeat that verifier's errors. A first stage's answers are omitted, but not
+                the output of a parent or later step that has passed such an answer on.
         """
         run_ids = await self.store.finished_runs() if run_ids is None else run_ids
         cases = await cases_of_runs(self.logs, map(check_run_id, run_ids))

@@ -10,6 +10,7 @@ import contextvars
 import functools
 import inspect
 import logging
+import threading
 import time
 import unicodedata
 from abc import ABC, abstractmethod
@@ -41,6 +42,7 @@ from agentraft_ray.taxonomy import (
     score_of,
 )
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._check_meter import CheckMeter, without_check_meter
 
 if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings
@@ -75,6 +77,7 @@ V = TypeVar("V", bound="Verifier")
 _Verdict = Coroutine[Any, Any, VerificationResult]
 
 _log = logging.getLogger("agentraft_ray")
+_booking = threading.RLock()  # Sync checks make their calls in threads.
 _UNPRICED = (
     "A call with an unknown price exhausts any budget in dollars. Set the model's price with "
     "wrap(prices={'model': Price(...)}), install agentraft-ray[prices] for list prices, or "
@@ -153,7 +156,12 @@ class Spending:
 
         Calls in flight count with their reserved tokens, at an unknown price.
         """
-        return sum((call.so_far() for call in self._open or ()), self._spent)
+        with _booking:
+            return sum((call.so_far() for call in self._open or ()), self._spent)
+
+    @property
+    def _needs_permits(self) -> bool:
+        return any(tally._request_permit for tally in (self, *self._wholes()))
 
     async def permit(self, max_cost: Cost) -> None:
         """Wait until concurrent steps and verdicts leave room for a call. Then enter `call`.
@@ -180,11 +188,14 @@ class Spending:
                     raise BudgetExhausted(message, resource=resource, limit=limit)
 
     def _held(self) -> Cost:
-        return sum((call.cost or call.max_cost for call in self._open or ()), self._charged)
+        with _booking:
+            return sum((call.cost or call.max_cost for call in self._open or ()), self._charged)
 
     @contextmanager
     def call(self, max_cost: Cost) -> Iterator[PaidCall]:
         """Reserve budget for one call, and record its cost when the block exits.
+
+        SDK calls inside the block are not metered again.
 
         Args:
             max_cost: The maximum cost of the call. ``usd=None`` means that the price is unknown.
@@ -195,18 +206,25 @@ class Spending:
         Raises:
             BudgetExhausted: The run's budget does not cover the call. Nothing has been spent.
         """
-        self._check(max_cost)
+        with self._reserved(max_cost) as call, without_check_meter():
+            yield call
+
+    @contextmanager
+    def _reserved(self, max_cost: Cost) -> Iterator[PaidCall]:
         call = PaidCall(max_cost)
         tallies = [self, *self._wholes()]
-        for tally in tallies:
-            if tally._open is None:
-                tally._open = {}
-            tally._open[call] = None
+        with _booking:
+            self._check(max_cost)
+            for tally in tallies:
+                if tally._open is None:
+                    tally._open = {}
+                tally._open[call] = None
         try:
             yield call
         finally:
-            for tally in tallies:
-                tally._close(call)
+            with _booking:
+                for tally in tallies:
+                    tally._close(call)
 
     def _close(self, call: PaidCall) -> None:
         assert self._open is not None
@@ -418,11 +436,16 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(verify)
     async def call(self: Any, request: VerifyInput) -> Any:
-        if is_async:
-            return await verify(self, listed(request))
-        return await in_thread(verify, self, listed(request))
+        work = functools.partial(verify, self, listed(request))
+        return await metered(request, work if is_async else functools.partial(in_thread, work))
 
     return call
+
+
+async def metered(request: VerifyInput, work: Callable[[], Awaitable[Any]]) -> Any:
+    """Run the user's code, and charge its SDK calls to the request's verdict."""
+    loop = _caller_loop.get() or asyncio.get_running_loop()
+    return await CheckMeter(request.spending, loop, time_limit_s(request)).run(work)
 
 
 def nonblocking(

@@ -19,6 +19,7 @@ from agentraft_ray.verifier._base import (
     VerifyInput,
     answer_of,
     listed,
+    metered,
     nonblocking,
     settable,
 )
@@ -111,7 +112,7 @@ class CallableVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Call the function, and convert its return value to a verdict."""
         try:
-            answer = plain_answer(await self._answer(request))
+            answer = plain_answer(await metered(request, lambda: self._answer(request)))
         except IncompleteResponse:  # The function's own model failed, and the output may be right.
             raise
         except OutputRejected as error:

@@ -9,6 +9,7 @@ import inspect
 import os
 import shlex
 import sys
+import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,6 +17,7 @@ import click
 
 from agentraft_ray import AgentRaftError, EventType, wrap
 from agentraft_ray._util.terminal import ProgressLine, one_line
+from agentraft_ray.batch import BatchStatus
 from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
 from examples import local_model
@@ -54,6 +56,18 @@ def start_models(stack: contextlib.ExitStack, name: str, models: list[str]) -> s
     return configured.save_models(name, [served[model] for model in models])
 
 
+def progress_text(status: BatchStatus, total: int, elapsed_s: float) -> str:
+    """Return the number of finished rows, or else the event that the batch is waiting for."""
+    if status.done or status.waiting:
+        text = f"{status.succeeded} of {total} shipped, {status.waiting} waiting for review"
+    elif status.running:
+        # The model answers these rows together, and each needs at least two replies.
+        text = f"Waiting for the model's first replies to {status.running} of {total} rows"
+    else:
+        text = "Starting the first rows"
+    return f"{text} ({elapsed_s:.0f} s). {status.reason}".rstrip()
+
+
 async def run(pipeline: str, name: str, models: list[str], start: int, count: int) -> bool:
     """Run the batch, print its results, and return whether every row ended or waits for review."""
     # A local model is faster on inputs of similar length.
@@ -67,13 +81,15 @@ async def run(pipeline: str, name: str, models: list[str], start: int, count: in
         batch = coordinator.batch(
             rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=16
         ).aio
+        print("Ray is running. Starting the batch ...", flush=True)
         bar = ProgressLine()
+        started = time.monotonic()
         try:
             status = await batch.run(
                 # The name covers the code and the models, so only a local port can have changed.
                 allow=["mixed_versions"],
                 progress=lambda now: bar.update(
-                    f"{now.succeeded} of {len(rows)} shipped, {now.waiting} waiting for review",
+                    progress_text(now, len(rows), time.monotonic() - started),
                     now.succeeded + now.waiting + now.failed,
                     len(rows),
                 ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import signal
 import subprocess
 import sys
@@ -12,7 +13,19 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Pipeline, Step, StepContext, Task, VerificationResult, Vote, wrap
+from agentraft_ray import (
+    Budget,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Vote,
+    llm,
+    wrap,
+)
+from agentraft_ray._providers import ProviderConfig
 from agentraft_ray.batch import AsyncBatch, list_batches
 from agentraft_ray.batch._trained_rows import add_rows, content_keys
 from agentraft_ray.checkpoint._holds import _sweep_experiment, sweep
@@ -21,9 +34,10 @@ from agentraft_ray.coordinator._notify.snapshot import take_snapshot
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.evaluation import Audit, ComparisonAudit
 from agentraft_ray.guard import Guard
-from agentraft_ray.testing.model_server import ModelServer
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.batch.versions import Desk, choose_teams, enter_teams, team
 from tests.checkpoint.servers import binaries, running
+from tests.documents import picture, text_pdf
 from tests.prompts import teams
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -171,6 +185,17 @@ async def test_guards_check_effects_and_no_question_is_answered() -> None:
     new = (await batch.experiment()).new
     assert (new.shipped, new.failed, new.in_review, bank) == (0, 1, 2, [])
     assert (await batch._client.reviews.page()).entries == ()
+
+
+async def test_question_with_a_timeout_gets_its_default() -> None:
+    async def confirm(ctx: StepContext) -> str:
+        return await ctx.ask("Which team?", default="cash", timeout_s=86_400)
+
+    desk = Desk(3)
+    await desk.run(desk.version("a"))
+    found = await desk.batch(wrap(Step("sort", confirm), store=desk.store)).experiment()
+    assert found.new.shipped == 3
+    assert {row["id"] for row in found.differences()} == {"0", "2"}
 
 
 async def test_tool_that_the_batch_has_called_is_rejected_before_any_row_runs() -> None:
@@ -396,6 +421,41 @@ async def test_experiment_ends_with_its_batch(end: str) -> None:
 
 
 @pytest.mark.slow
+async def test_experiment_reads_the_files_of_a_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
+    monkeypatch.setattr(ProviderConfig, "is_third_party", False)  # OpenAI itself accepts PDFs.
+    documents = {"a.pdf": text_pdf("A"), "b.png": picture((1, 0, 0)), "c.pdf": text_pdf("C")}
+    (folder := tmp_path / "scans").mkdir()
+    for name, data in documents.items():
+        (folder / name).write_bytes(data)
+    store = InMemoryCheckpointStore()
+
+    def script(request: Any) -> Reply:
+        is_new = "Classify" in request.user
+        return Reply(text="photo" if is_new and "image/png" in str(request.body) else "letter")
+
+    def batch(template: str, source: Path | None, model: str = "openai:a") -> AsyncBatch:
+        prompt = llm(template, model=model, base_url=server.base_url("openai"))
+        return wrap(Step("sort", prompt), store=store).batch(source, name="scans").aio
+
+    async with ModelServer(script) as server:
+        await batch("Sort {file}", folder).run()
+        found = await batch("Classify {file}", None).experiment()
+        assert (found.new.shipped, [row["id"] for row in found.differences()]) == (3, ["b.png"])
+        assert base64.b64encode(documents["a.pdf"]).decode() in str(server.requests[3:])
+
+        (folder / "c.pdf").write_bytes(text_pdf("Edited"))
+        found = await batch("Classify this: {file}", folder).experiment()
+        assert (found.new.shipped, found.new.failed, len(server.requests)) == (2, 0, 8)
+
+        # Without the input, an edited or deleted file must not count against the new version.
+        (folder / "a.pdf").unlink()
+        found = await batch("Sort {file}", None, "openai:b").experiment()
+        assert (found.old.shipped, found.new.shipped, found.new.failed) == (1, 1, 0)
+
+
 async def test_first_stage_is_another_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
     monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0)

@@ -69,6 +69,7 @@ async def test_forecast_follows_the_sizes_of_the_remaining_rows() -> None:
     assert forecast.usd_interval is not None
     assert forecast.usd_interval[0] < 0.3 < forecast.usd_interval[1]
     assert "Forecast for 100 new rows, from 20 finished rows:\n  Live: $0.2" in str(plan)
+    assert "prices of the finished rows, and excludes rows that run again" in str(plan)
     assert json.loads(json.dumps(plan.to_dict()))["forecast"]["rows"] == 100
 
 

@@ -398,6 +398,7 @@ def test_rate_limit_with_invalid_fields_is_rejected(fields: dict[str, Any]) -> N
 @pytest.mark.parametrize(
     ("call", "expected"),
     [
+        (("openai-decisions", "small"), {"openai", "openai:small", "openai-decisions:small"}),
         (("anthropic", "small-20260101"), {"anthropic", "anthropic:small", "small"}),
         (
             ("openai", "small", "https://user:secret@gateway:4000/v1"),

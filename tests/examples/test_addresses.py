@@ -18,9 +18,10 @@ import pytest
 
 from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from examples.addresses.__main__ import start_models
+from examples.addresses.__main__ import progress_text, start_models
 from examples.addresses.configured import saved_models
 from examples.addresses.data import records
+from examples.addresses.job import build
 from tests.examples.monitor import printed_monitor
 from tests.lean_ray import lean_ray
 
@@ -83,6 +84,35 @@ async def test_blame_escalates_to_the_next_model(
     pipeline = f"examples.addresses.configured:{name.replace('-', '_')}"
     async with wrap(pipeline, store="embedded") as coordinator:
         assert (await coordinator.batch(name=name).aio.run()).succeeded == 3
+
+
+async def test_progress_names_the_wait_for_the_first_replies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
+    row = records()[6]
+    lines = []
+    is_shown = asyncio.Event()
+
+    async def script(request: Any) -> Reply:
+        await is_shown.wait()
+        if request.user.startswith("Place"):
+            return Reply(verdict={"country": row["answer"]["country"]})
+        return Reply(verdict=row["answer"] | {"state": ""})
+
+    def show(status: Any) -> None:
+        lines.append(progress_text(status, 1, 12))
+        if status.running:
+            is_shown.set()
+
+    async with ModelServer(script) as server:
+        pipeline = build(f"openai:a@{server.base_url('openai')}")
+        async with wrap(pipeline, store="memory") as coordinator:
+            await coordinator.batch([row], name="a", goal="Split").aio.run(progress=show)
+    assert "Waiting for the model's first replies to 1 of 1 rows (12 s)." in lines
+    assert {line for line in lines if "shipped" in line} == {
+        "1 of 1 shipped, 0 waiting for review (12 s)."
+    }
 
 
 def test_batch_resumes_on_its_earlier_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -341,6 +341,8 @@ def test_only_known_models_get_marks(provider: str, model: str, accepts: bool) -
         (CLAUDE, {"cache_control": None}, False),
         (GPT, {"prompt_cache_options": {"mode": "explicit"}}, False),
         (GPT, {"prompt_cache_key": "tickets"}, True),
+        (GPT, {"prompt_cache_retention": "24h"}, True),
+        (CLAUDE, {"metadata": {"user_id": "cache-team"}}, True),
     ],
 )
 async def test_own_options_replace_the_marks(
@@ -384,6 +386,12 @@ async def test_report_shows_the_cached_share(server: ModelServer, shape: str) ->
     assert report.cached_share == pytest.approx(share)
     assert share > 0.5
     assert f"Input read from the prompt cache: {share:.0%}" in str(report)
+
+
+async def test_report_omits_a_cache_that_was_never_read(server: ModelServer) -> None:
+    report = await run(step(server, "{text}"), TICKETS[:2])
+    assert report.cached_share == 0
+    assert "cache" not in str(report)
 
 
 async def test_report_without_models_has_no_cached_share() -> None:

@@ -395,6 +395,32 @@ async def test_retry_does_not_promote_an_abstention(server: ModelServer) -> None
     assert (status.waiting, status.succeeded) == (1, 0)
 
 
+def rejects_decisions(request: Any) -> Reply:
+    is_decision = request.mechanism == "decision"
+    return Reply(status=422, message="Odd field") if is_decision else answer(request)
+
+
+async def test_batch_warns_if_the_server_rejects_every_decision(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 4)
+    server.script = rejects_decisions
+    async with shop(Step("sort", sort(server))) as coordinator:
+        batch = batch_of(coordinator, rows((4, SURE)))
+        status = await batch.run()
+        assert {row.accepted for row in await batch.rows()} == {"at once"}
+    assert "has answered none of its first 4 rows" in "".join(status.warnings)
+    assert caplog.text.count("Odd field") == 1
+
+
+async def test_rejected_request_of_the_last_stage_fails_the_run(server: ModelServer) -> None:
+    server.script = rejects_decisions
+    async with shop(Step("sort", sort(server, SMALL))) as coordinator:
+        result = await coordinator.run(ticket(SURE))
+    assert result.status == "failed"
+    assert "Odd field" in str(result.error)
+
+
 async def test_only_humans_label_the_answers_of_a_stage(server: ModelServer) -> None:
     async with shop(Step("sort", sort(server))) as coordinator:
         ids = [(await coordinator.run(ticket(text))).task_id for text in (SURE, UNSURE)]

@@ -367,6 +367,31 @@ async def test_tags_in_an_answer_are_kept(server: ModelServer, reply: str, outpu
     assert result.output == (reply if output is str else json.loads(reply))
 
 
+@pytest.mark.parametrize(
+    "reasoning",
+    [
+        "",
+        "<think>Hm.</think>",
+        "<think>It has </think> in it.</think>",
+        "The tag `</think>` is text.\n</think>\n",
+    ],
+)
+@pytest.mark.parametrize("answer", [["a"], ["a", "b</think>c"]])
+@pytest.mark.parametrize("prompt", ["Split: {text}", "Split: <think>x</think>y {text}"])
+async def test_typed_output_survives_a_quoted_tag(
+    server: ModelServer, reasoning: str, answer: list[str], prompt: str
+) -> None:
+    reply = Reply(text=reasoning + json.dumps(answer))
+    result = await run(server, reply, output=list[str], prompt=prompt, max_retries=0)
+    assert result.output == answer, result.error
+
+
+@pytest.mark.parametrize("reasoning", ["", "<think>Hm.</think>"])
+async def test_json_after_the_answer_is_not_taken(server: ModelServer, reasoning: str) -> None:
+    reply = Reply(text=reasoning + '{"value": 1} The row has </think>{"value": 2}')
+    assert not (await run(server, reply, output=int, max_retries=0)).success
+
+
 async def test_reasoning_that_the_prompt_requests_is_kept(server: ModelServer) -> None:
     reply = "<reasoning>It is short.</reasoning> Accept it."
     result = await run(server, Reply(text=reply), output=str, prompt="Use <reasoning>. {text}")

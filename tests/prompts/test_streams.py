@@ -77,6 +77,23 @@ async def test_limit_of_a_stream_grows(provider: str) -> None:
     assert (result.output, result.cost.tokens) == ("Three sheep", 4_196 + 150)
 
 
+async def test_server_may_reject_stream_options(caplog: pytest.LogCaptureFixture) -> None:
+    def script(request: Any) -> Reply:
+        if "stream_options" in request.body:
+            return Reply(status=400, message="Unknown parameter: 'stream_options'.")
+        return Reply(verdict={"sheep": 3})
+
+    async with ModelServer(script) as server:
+        prompt = llm("{goal}", output=dict[str, int], **settings(server, "openai"))
+        result = await run(Step("count", prompt))
+    assert result.output == {"sheep": 3}
+    assert result.cost.tokens
+    rejected, accepted = server.requests
+    assert accepted.is_streamed
+    assert accepted.mechanism == rejected.mechanism
+    assert "rejects stream_options" in caplog.text
+
+
 @pytest.mark.parametrize("others", [{}, {"seed": 1}])
 def test_stream_makes_no_row_stale(others: dict[str, int]) -> None:
     def version(options: dict[str, Any]) -> tuple[str, str]:

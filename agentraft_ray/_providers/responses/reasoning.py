@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import OutputRejected
@@ -25,6 +26,7 @@ _AMBIGUOUS = ("<reasoning>", "<thought>")
 _CLOSING = re.compile(
     rf"[<\[◁]/(?:\w{{1,12}}:)?think(?:ing)?[>\]▷]|</thought>|{_ANSWER}", re.IGNORECASE
 )
+_MAX_TAGS = 64
 # A tag between quotes or between the words of a sentence. NUL stands for the tag.
 _MENTION = re.compile(r"(?s)\w \0[ .,]|.?([`'\"])\0\1")
 
@@ -32,6 +34,13 @@ _MENTION = re.compile(r"(?s)\w \0[ .,]|.?([`'\"])\0\1")
 def may_have_reasoning(reply: str) -> bool:
     """Return whether a reply has a tag that may start or end reasoning."""
     return bool(_OPENING.match(reply) or _CHANNEL.match(reply) or _CLOSING.search(reply))
+
+
+def possible_answers(reply: str) -> Iterator[str]:
+    """Yield a reply, and then the text after each of its first closing tags."""
+    yield reply
+    for tag in itertools.islice(_CLOSING.finditer(reply), _MAX_TAGS):
+        yield _without_control(reply[tag.end() :], ())
 
 
 def without_reasoning(

@@ -8,25 +8,17 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import replace
-from functools import cached_property
 
 from agentraft_ray._protocol.messages import Quote
 from agentraft_ray._providers.callers import (
     is_incomplete_allowed,
 )
-from agentraft_ray._providers.estimates import (
-    lost_output_tokens,
-    output_tokens_of,
-    samples_of,
-    tokens_in,
-)
 from agentraft_ray._providers.hooks.errors import is_hidden
 from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
-from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
+from agentraft_ray._providers.prices import load_catalogue
+from agentraft_ray._providers.request_costs import RequestCosts
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
-from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 from agentraft_ray._worker.journal.bridges import AttemptOver
 from agentraft_ray._worker.meter.reports import Unreported
@@ -137,7 +129,7 @@ class StepMeter:
 
     def in_flight(self) -> Cost:
         """Return the cost to charge for the calls in flight if a crash loses them."""
-        return sum((permit.if_lost for permit in list(self.open)), FREE)
+        return sum((permit.costs.if_lost for permit in list(self.open)), FREE)
 
     def close(self) -> Exception | None:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
@@ -150,18 +142,13 @@ def _caller() -> object:
     return asyncio.current_task() if has_event_loop() else threading.current_thread()
 
 
-def _is_refused(response: ModelResponse) -> bool:
-    """Return True if a stream reported a rate limit or an overload before any output."""
-    outage = response.error and outage_of(response.error)
-    return bool(outage and outage.is_harmless and not response.text and not response.tool_calls)
-
-
 class _Permit:
     """The share of one SDK call in the rate limits and budgets; see `CallPermit`."""
 
     def __init__(self, meter: StepMeter, exchange: Exchange) -> None:
         self.exchange = exchange
         self.caller = _caller()
+        self.costs = RequestCosts(exchange.request, meter.ctx.prices)
         self._meter = meter
         self._request = exchange.request
         self._body = exchange.request.body
@@ -216,12 +203,12 @@ class _Permit:
             return  # Stopping an effect would leave its outcome unknown.
         if execution.is_closed:
             raise AttemptOver
-        least = self._cost(self._estimate(0))
+        least = self.costs.least
         if not self._can_wait:
             execution.budget.check_now(least)
             return
         quote = self._quote = execution.budget.quote(
-            least, self.most, self.if_lost, may_queue=may_queue
+            least, self.costs.most, self.costs.if_lost, may_queue=may_queue
         )
         await execution.host.run(execution.budget.reserve(quote))
         self._meter.open.add(self)
@@ -247,25 +234,16 @@ class _Permit:
             self._timer = self._meter.loop.call_later(_MAX_UNREAD_S, release_if_unread)
 
     def charge(self, response: ModelResponse | None) -> None:
-        usage = None if response is None else response.usage
-        if usage is None or not usage.input_tokens + usage.output_tokens:
-            if response is not None and _is_refused(response):
-                return
-            estimate = self._estimate(self._output_tokens(response))
-            usage = replace(estimate, usd=None if usage is None else usage.usd)
-            if response is not None and response.is_complete:
-                warn_estimated(self._request.model)
-        cost = self._cost(usage)
-        if cost.usd is None:
-            model = usage.model or self._request.model
-            warn_unpriced(model, has_tokens=cost.tokens > 0, provider=self._request.provider)
+        if (charge := self.costs.charge(response)) is None:
+            return
+        cost, usage = charge
         self._meter.note_direct(cost, usage)
         self._limited.tokens += cost.tokens
         self._context.copy().run(self._meter.ctx.add_cost, cost, is_extra=True)
 
     def replay(self, response: ModelResponse) -> None:
         if response.usage is not None:
-            self._meter.note_direct(self._cost(response.usage), response.usage)
+            self._meter.note_direct(self.costs.of(response.usage), response.usage)
         self.check(response, is_abandoned=False)
 
     def release(self) -> None:
@@ -303,46 +281,3 @@ class _Permit:
         if request.wire == "invoke_model":  # The operation also serves embeddings and images.
             return bool(request.is_streamed or response.reason or response.text)
         return request.is_conversation and response.reason not in ("queued", "in_progress")
-
-    @cached_property
-    def most(self) -> Cost:
-        """The cost of the prompt and of the longest response."""
-        return self._cost(self._estimate(output_tokens_of(self._body)))
-
-    @cached_property
-    def if_lost(self) -> Cost:
-        """The estimate that is charged if the response is lost."""
-        return self._cost(self._estimate(self._output_tokens(None)))
-
-    def _output_tokens(self, response: ModelResponse | None) -> int:
-        seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
-        seen *= samples_of(self._body)  # The response has the text of only the first reply.
-        if response is not None and response.is_complete:
-            return seen
-        return max(seen, lost_output_tokens(self._body))
-
-    def _estimate(self, output_tokens: int) -> ModelUsage:
-        request = self._request
-        if request.is_conversation:
-            return ModelUsage("", "", tokens_in(self._body), output_tokens)
-        has_tokens = request.wire is not None or "embed" in request.operation.lower()
-        return ModelUsage("", "", tokens_in(self._body) if has_tokens else 0, 0)
-
-    def _cost(self, usage: ModelUsage) -> Cost:
-        request = self._request
-        # Bedrock's price depends on the requested id.
-        served = "" if request.provider == "bedrock" else usage.model
-        named = replace(
-            usage,
-            provider=request.provider,
-            model=served or request.model,
-            requested_model=request.model,
-            base_url=request.base_url,
-            service_tier=usage.service_tier or request.service_tier,
-        )
-        return Cost(
-            usage.input_tokens + usage.output_tokens,
-            usd_of(named, self._meter.ctx.prices),
-            input_tokens=usage.input_tokens,
-            cached_tokens=usage.cache_read_tokens,
-        )

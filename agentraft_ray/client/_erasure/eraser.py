@@ -148,7 +148,7 @@ async def _check_runs(store: RunStore, graph: RunGraph, scope: ErasureScope) -> 
             lost.add(run_id)
     for text, names in {
         "The parent runs, which hold the tasks and outputs of their children": parents,
-        "Any runs that were linked only by these missing logs": lost,
+        "Any runs that were linked only by these missing logs": lost - graph.unstarted,
         "Any copies in these runs and batches, which have another format or key, or are damaged": (
             graph.unreadable - scope.runs - scope.jobs
         ),

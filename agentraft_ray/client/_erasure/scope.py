@@ -87,12 +87,14 @@ class RunGraph:
         task_ids: The task of each run whose log exists in the store or in an archive file.
         parents: The parent of each child run.
         unreadable: The runs and batches whose links are unknown.
+        unstarted: The run ids of the selected rows that have never run, and so have no log.
     """
 
     def __init__(self, logs: RunLogs) -> None:
         self.task_ids: dict[str, str] = {}
         self.parents: dict[str, str] = {}
         self.unreadable: set[str] = set()
+        self.unstarted: set[str] = set()
         self._logs = logs
         self._locations: dict[str, tuple[str, ...]] = {}
         self._links = defaultdict[str, set[str]](set)
@@ -205,7 +207,7 @@ class RunGraph:
             with contextlib.suppress(BatchNotFound):
                 async for entries in (table := BatchTable(self._logs, name)).scan():
                     for entry in entries:
-                        scope.add_row(table, entry)
+                        self._add_row(table, entry, scope)
         size = -1
         while size != (size := len(scope.runs) + len(scope.jobs)):
             whole = scope.batches | scope.jobs
@@ -233,10 +235,15 @@ class RunGraph:
         names = {name for name, jobs in self._jobs.items() if not jobs or jobs - known}
         return sorted(set(map(evaluation_of, names - scope.jobs)))
 
+    def _add_row(self, table: BatchTable, entry: Entry, scope: ErasureScope) -> None:
+        scope.add_row(table, entry)
+        if not entry.has_run:
+            self.unstarted.add(table.run_id(entry))
+
     async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
             for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
-                scope.add_row(table, entry)
+                self._add_row(table, entry, scope)
                 if entry.id is not None:
                     scope.runs |= await self._runs_of_row(table.name, entry.id)
 

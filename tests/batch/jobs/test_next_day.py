@@ -187,6 +187,14 @@ async def test_deleting_or_erasing_a_batch_removes_its_job(
     world.check_no_copies()
 
 
+@pytest.mark.parametrize("row", [None, "3"])
+async def test_row_that_waits_for_a_job_has_no_missing_log(world: World, row: str | None) -> None:
+    coordinator = await world.coordinator(read())
+    await world.leave(world.batch_of(coordinator, table(4)))
+    report = await coordinator.client.erase(batch=world.name, row=row)
+    assert "missing logs" not in "".join(report.remaining)
+
+
 async def test_erasure_reports_a_job_that_it_cannot_reach(world: World) -> None:
     coordinator = await world.coordinator(read())
     await world.leave(world.batch_of(coordinator, table(4)))

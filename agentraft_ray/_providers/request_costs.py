@@ -1,0 +1,100 @@
+"""The cost of a request that the hook has observed: its bound, its estimate and its charge."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property
+
+from agentraft_ray._providers.estimates import (
+    lost_output_tokens,
+    output_tokens_of,
+    samples_of,
+    tokens_in,
+)
+from agentraft_ray._providers.hooks.exchange import ModelRequest
+from agentraft_ray._providers.prices import PriceTable, usd_of, warn_estimated, warn_unpriced
+from agentraft_ray._providers.responses import ModelResponse, ModelUsage
+from agentraft_ray._util.outages import outage_of
+from agentraft_ray.taxonomy import Cost
+
+__all__ = ["RequestCosts"]
+
+
+class RequestCosts:
+    """The costs of one request. The user's `prices` override list prices."""
+
+    def __init__(self, request: ModelRequest, prices: PriceTable) -> None:
+        self._request = request
+        self._body = request.body
+        self._prices = prices
+
+    @property
+    def least(self) -> Cost:
+        """The cost of the prompt."""
+        return self.of(self._estimate(0))
+
+    @cached_property
+    def most(self) -> Cost:
+        """The cost of the prompt and of the longest response."""
+        return self.of(self._estimate(output_tokens_of(self._body)))
+
+    @cached_property
+    def if_lost(self) -> Cost:
+        """The estimate that is charged if the response is lost."""
+        return self.of(self._estimate(self._output_tokens(None)))
+
+    def charge(self, response: ModelResponse | None) -> tuple[Cost, ModelUsage] | None:
+        """Return the cost and usage of a response, which may be lost, or None if it is free."""
+        usage = None if response is None else response.usage
+        if usage is None or not usage.input_tokens + usage.output_tokens:
+            if response is not None and _is_refused(response):
+                return None
+            estimate = self._estimate(self._output_tokens(response))
+            usage = replace(estimate, usd=None if usage is None else usage.usd)
+            if response is not None and response.is_complete:
+                warn_estimated(self._request.model)
+        cost = self.of(usage)
+        if cost.usd is None:
+            model = usage.model or self._request.model
+            warn_unpriced(model, has_tokens=cost.tokens > 0, provider=self._request.provider)
+        return cost, usage
+
+    def of(self, usage: ModelUsage) -> Cost:
+        """Return the cost of the request with this usage."""
+        request = self._request
+        # Bedrock's price depends on the requested id.
+        served = "" if request.provider == "bedrock" else usage.model
+        named = replace(
+            usage,
+            provider=request.provider,
+            model=served or request.model,
+            requested_model=request.model,
+            base_url=request.base_url,
+            service_tier=usage.service_tier or request.service_tier,
+        )
+        return Cost(
+            usage.input_tokens + usage.output_tokens,
+            usd_of(named, self._prices),
+            input_tokens=usage.input_tokens,
+            cached_tokens=usage.cache_read_tokens,
+        )
+
+    def _output_tokens(self, response: ModelResponse | None) -> int:
+        seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
+        seen *= samples_of(self._body)  # The response has the text of only the first reply.
+        if response is not None and response.is_complete:
+            return seen
+        return max(seen, lost_output_tokens(self._body))
+
+    def _estimate(self, output_tokens: int) -> ModelUsage:
+        request = self._request
+        if request.is_conversation:
+            return ModelUsage("", "", tokens_in(self._body), output_tokens)
+        has_tokens = request.wire is not None or "embed" in request.operation.lower()
+        return ModelUsage("", "", tokens_in(self._body) if has_tokens else 0, 0)
+
+
+def _is_refused(response: ModelResponse) -> bool:
+    """Return True if a stream reported a rate limit or an overload before any output."""
+    outage = response.error and outage_of(response.error)
+    return bool(outage and outage.is_harmless and not response.text and not response.tool_calls)
