@@ -25,7 +25,7 @@ from agentraft_ray import (
     llm,
     wrap,
 )
-from agentraft_ray._providers import ProviderConfig
+from agentraft_ray._providers import ProviderConfig, pages
 from agentraft_ray.batch import AsyncBatch, list_batches
 from agentraft_ray.batch._trained_rows import add_rows, content_keys
 from agentraft_ray.checkpoint._holds import _sweep_experiment, sweep
@@ -436,8 +436,8 @@ async def test_experiment_reads_the_files_of_a_folder(
         is_new = "Classify" in request.user
         return Reply(text="photo" if is_new and "image/png" in str(request.body) else "letter")
 
-    def batch(template: str, source: Path | None, model: str = "openai:a") -> AsyncBatch:
-        prompt = llm(template, model=model, base_url=server.base_url("openai"))
+    def batch(template: str, source: Path | None) -> AsyncBatch:
+        prompt = llm(template, model="openai:a", base_url=server.base_url("openai"))
         return wrap(Step("sort", prompt), store=store).batch(source, name="scans").aio
 
     async with ModelServer(script) as server:
@@ -452,7 +452,8 @@ async def test_experiment_reads_the_files_of_a_folder(
 
         # Without the input, an edited or deleted file must not count against the new version.
         (folder / "a.pdf").unlink()
-        found = await batch("Sort {file}", None, "openai:b").experiment()
+        pages.content_of.cache_clear()  # As in another process.
+        found = await batch("Classify it: {file}", None).experiment()
         assert (found.old.shipped, found.new.shipped, found.new.failed) == (1, 1, 0)
 
 

@@ -115,6 +115,13 @@ async def test_each_call_is_booked_once(
     assert_billed(result, server, requests)
 
 
+@pytest.mark.parametrize("check", [asks, awaits])
+async def test_check_of_a_long_output_is_booked(server: ModelServer, check: Any) -> None:
+    text = " ".join(map(str, range(20_000)))  # Such an output is verified in a thread.
+    result = await run(Step("count", lambda _: text, verifier=check), budget=Budget(usd=100))
+    assert_billed(result, server, 1)
+
+
 async def test_calls_of_rejections_are_booked(server: ModelServer) -> None:
     step = Step("greet", greet, verifier=lambda output: not asks(output), max_retries=0)
     assert_billed(await run(step), server, 1)
