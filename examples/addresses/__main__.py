@@ -52,6 +52,8 @@ def start_models(stack: contextlib.ExitStack, name: str, models: list[str]) -> s
     served = {}
     for model in dict.fromkeys(models):
         port = urlsplit(earlier.get(model, "").partition("@")[2]).port
+        if model in local_model.CHECKPOINTS:
+            print(f"Loading the model {model} ...", flush=True)
         served[model] = stack.enter_context(local_model.serving(model, port or 0))
     return configured.save_models(name, [served[model] for model in models])
 

@@ -64,7 +64,6 @@ def serving(model: str, port: int = 0) -> Iterator[str]:
     if model not in CHECKPOINTS:
         yield model
         return
-    print(f"Loading the model {model} ...", flush=True)
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "localhost")
     os.environ["no_proxy"] = exempt if exempt == "*" else f"{exempt},127.0.0.1"
     with subprocess.Popen(  # noqa: S603

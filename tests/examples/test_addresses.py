@@ -173,6 +173,7 @@ def test_broken_runtime_starts_the_audit(
     done = subprocess.run(
         command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False
     )
+    assert done.stdout.startswith("Loading the model ")
     assert f"{reason}\nRunning the document audit" in done.stdout
     assert done.stderr.startswith("audit_documents: ")
 
