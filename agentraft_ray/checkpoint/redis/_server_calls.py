@@ -348,20 +348,24 @@ async def _await_cancellable(call: Callable[..., Awaitable[T]], *args: Any) -> T
 
     # Make the call inside the task. `xread` creates two nested coroutines, and a task that is
     # cancelled before it starts would leave the inner one unawaited.
-    async def run() -> T:
-        return await call(*args)
+    async def run() -> tuple[T] | Exception:
+        try:
+            return (await call(*args),)
+        except Exception as error:  # noqa: BLE001 - asyncio logs an error that follows a cancellation
+            return error
 
     task = asyncio.create_task(run())
     try:
-        return await asyncio.shield(task)
-    except RuntimeError as error:
-        raise as_lost(error) from None
+        result = await asyncio.shield(task)
     except asyncio.CancelledError:
         task.cancel()
         await asyncio.wait([task])
-        if not task.cancelled():
-            task.exception()  # Retrieve the exception so that asyncio does not log it.
         raise
+    if isinstance(result, RuntimeError):
+        raise as_lost(result) from None
+    if isinstance(result, Exception):
+        raise result
+    return result[0]
 
 
 async def _closing(*connections: ServerConnections) -> AsyncGenerator[None, None]:

@@ -23,6 +23,7 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._connections import ConnectionLost
 from agentraft_ray.checkpoint.redis._retries import StoreRetries, StoreRetryPolicy
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
+from agentraft_ray.checkpoint.redis._server_calls import _await_cancellable
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreFull, StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.servers import (
@@ -79,6 +80,26 @@ async def test_cancellation_propagates_even_if_client_swallows_it(
             done, _ = await asyncio.wait([caller], timeout=1.0)
             assert not done or caller.cancelled()
         await store.close()
+
+
+def test_call_that_fails_while_the_loop_ends_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    """A command that fails can leave reads behind, whose connections close with the store."""
+
+    async def fails_when_cancelled(started: asyncio.Event) -> None:
+        started.set()
+        try:
+            await asyncio.sleep(60)
+        except asyncio.CancelledError:
+            raise ConnectionError from None
+
+    async def command() -> asyncio.Task[None]:
+        started = asyncio.Event()
+        read = asyncio.create_task(_await_cancellable(fails_when_cancelled, started))
+        await started.wait()
+        return read
+
+    assert asyncio.run(command()).cancelled()
+    assert not caplog.records
 
 
 @pytest.mark.slow
