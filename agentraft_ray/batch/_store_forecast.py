@@ -129,7 +129,7 @@ class StoreForecaster:
         if pages is None or size < MIN_BATCH_ROWS:
             return False
         with contextlib.suppress(StoreError):
-            return await pages.can_seal()
+            return await pages.can_seal(self._table.name)
         return True  # The rows are sealed once the archive is available again.
 
     def _sealed_bytes(self) -> int:

@@ -8,7 +8,10 @@ deletes them uses this interface. See decision 0179.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from agentraft_ray.checkpoint._run_store import ArchiveReport
 
 __all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore"]
 
@@ -51,8 +54,12 @@ class OpenRows(NamedTuple):
 class PageStore(Protocol):
     """The sealed pages of one store. Methods raise `StoreError` if the server or archive fails."""
 
-    async def can_seal(self) -> bool:
-        """Return True if this process has an archive to which it may write pages."""
+    @property
+    def written(self) -> ArchiveReport:
+        """The totals of all seals by this object."""
+
+    async def can_seal(self, batch: str) -> bool:
+        """Return True if this process has an archive to which it may write a batch's pages."""
 
     async def enable(self, batch: str) -> None:
         """Make the archiver leave the runs of a batch's succeeded rows to their pages."""

@@ -786,9 +786,18 @@ class Client(DecisionVerbs):
 
         This also seals the pages of large batches. See `RunStore.archive_finished`.
         """
-        if not older_than_s:
-            await seal_batches(self.logs)
-        return await self.store.archive_finished(older_than_s)
+        pages = self.store.pages
+        if pages is None or older_than_s:
+            return await self.store.archive_finished(older_than_s)
+        before = pages.written
+        await seal_batches(self.logs)
+        after = pages.written
+        others = await self.store.archive_finished()
+        return ArchiveReport(
+            others.runs + after.runs - before.runs,
+            others.files + after.files - before.files,
+            others.file_bytes + after.file_bytes - before.file_bytes,
+        )
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
         """Delete the logs of finished runs that no batch, parent or fork needs.

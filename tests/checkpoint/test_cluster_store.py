@@ -231,7 +231,7 @@ async def test_only_a_shared_archive_has_pages(tmp_path: Path, is_shared: bool) 
     peer = ActorPeer(spec)
     store = ClusterStore(own, peer)
     try:
-        assert await store.pages.can_seal() == is_shared
+        assert await store.pages.can_seal("refunds") == is_shared
         assert not list(tmp_path.rglob("*.tmp"))
     finally:
         await store.close()

@@ -248,7 +248,7 @@ class Sealer:
             return False
         if self._enabled == head.salt:
             return True
-        if await self._pages.can_seal():
+        if await self._pages.can_seal(self._table.name):
             await self._pages.enable(self._table.name)
             self._enabled = head.salt
             return True

@@ -267,9 +267,11 @@ class ArchivedRuns:
     async def count_missing(self) -> int:
         """Return the number of runs whose files are missing."""
         missing = set()
-        for file, _ in (await self.catalog.survey()).published():
+        for file, entry in (await self.catalog.survey()).published():
             try:
                 await self.run(self.index, file.name)
+                if entry.page:
+                    await self.run(self.page_rows, file.name)
             except ArchiveFileMissing:
                 missing.add(file.name)
         # Survey again to exclude files that have just expired.

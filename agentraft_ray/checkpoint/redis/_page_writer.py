@@ -27,7 +27,7 @@ from agentraft_ray.checkpoint._archive.files import (
 )
 from agentraft_ray.checkpoint._pages import PAGE_SWEEP, OpenRows, PageId
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._run_store import RunMeta, RunPlace, in_round_trips
+from agentraft_ray.checkpoint._run_store import ArchiveReport, RunMeta, RunPlace, in_round_trips
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
@@ -82,6 +82,7 @@ class PageWriter:
         settings: ArchiveSettings,
         check_file: Callable[[str], Awaitable[None]],
     ) -> None:
+        self.written = ArchiveReport(0, 0, 0)
         self._calls = calls
         self._keys = keys
         self._archived = archived
@@ -93,15 +94,24 @@ class PageWriter:
         self._check_file = check_file
         self._is_shared: bool | None = None
 
-    async def can_seal(self) -> bool:
+    async def can_seal(self, batch: str) -> bool:
         """See `PageStore`."""
         if not self._settings.is_automatic or self._calls.is_cluster:
+            return False
+        # The default archive would otherwise take whole pages out of the named one.
+        if not self._settings.is_named and await self._is_in_named_archive(batch):
             return False
         if self._is_shared is None:
             with self._writing():
                 await self._archived.check_format()
                 self._is_shared = await self._probe()
         return self._is_shared
+
+    async def _is_in_named_archive(self, batch: str) -> bool:
+        return any(
+            entry.is_named and entry.page and PageId.parse(entry.page).batch == batch
+            for _, entry in (await self._catalog.survey()).published()
+        )
 
     async def _probe(self) -> bool:
         """Return True if the other processes of the store see the files of this process."""
@@ -152,7 +162,7 @@ class PageWriter:
 
     async def seal(self, rows: OpenRows, keys: Mapping[int, str]) -> bool:
         """See `PageStore`."""
-        if not await self.can_seal():
+        if not await self.can_seal(rows.page.batch):
             raise StoreUnavailable(
                 f"The process that seals the pages on {socket.gethostname()} cannot use the "
                 "archive. Use an s3:// URL or a shared volume.",
@@ -184,11 +194,17 @@ class PageWriter:
             is_switched = index is not None and await self._switch(
                 name, registered, index, rows, old, selection.keys, exported
             )
-            if not is_switched:
+            if index is None or not is_switched:
                 await self._archiver.discard(CatalogFile(name, registered), is_final=True)
-            elif old is not None:
+                return False
+            self.written = ArchiveReport(
+                self.written.runs + len(exported),
+                self.written.files + 1,
+                self.written.file_bytes + index.file_bytes,
+            )
+            if old is not None:
                 await self._archiver.delete_withdrawn()
-        return is_switched and len(selection.keys) == len(keys)
+        return len(selection.keys) == len(keys)
 
     async def _file_of(self, state: bytes) -> CatalogFile | None:
         """Return the catalog's data about the file in a page's state, or None for a new page."""

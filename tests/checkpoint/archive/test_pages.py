@@ -36,6 +36,7 @@ from agentraft_ray.checkpoint._batches import sealing
 from agentraft_ray.checkpoint._batches.table import seal_batches
 from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
+from agentraft_ray.checkpoint._run_store import ArchiveReport
 from agentraft_ray.checkpoint.redis import _group_commit, _page_writer, _server_calls
 from agentraft_ray.checkpoint.redis._archive_schedule import Backlog
 from agentraft_ray.checkpoint.redis._page_writer import PageWriter
@@ -315,6 +316,48 @@ async def test_reader_follows_a_page_that_is_sealed_again(
         archived = reader.client.store._archived
         before(monkeypatch, archived, "run", lambda: batch_of(writer, rows(next(sizes))).run())
         assert await read(reader)
+
+
+@pytest.mark.usefixtures("forced")
+async def test_archive_reports_the_pages_that_it_seals(
+    start: Wrap, open_store: Open, tmp_path: Path
+) -> None:
+    await batch_of(start(store=open_store(archive="off")), rows()).run()
+    client = start().client
+    report = await client.archive()
+    [file] = tmp_path.rglob("*.parquet")
+    assert report == ArchiveReport(2 * ROWS, 1, file.stat().st_size)
+    assert await client.archive() == ArchiveReport(0, 0, 0)
+
+
+@pytest.mark.usefixtures("forced")
+async def test_page_without_its_rows_counts_as_missing(
+    start: Wrap, open_store: Open, tmp_path: Path
+) -> None:
+    await batch_of(start(), rows()).run()
+    assert await open_store().count_unlisted() == 0
+    shutil.rmtree(tmp_path / "archive" / "agentraft" / "_rows")
+    assert await open_store().count_unlisted() == 2 * ROWS
+
+
+@pytest.mark.usefixtures("forced")
+async def test_default_archive_takes_no_page_from_a_named_archive(
+    bank: Bank, tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    named = tmp_path / "named"
+    pipeline = Pipeline([bank.step()], "bank")
+    bank.failing = {"1"}
+    async with wrap(pipeline, store=data, archive=named) as coordinator:
+        await batch_of(coordinator, rows()).run()
+        bank.failing = set()
+        async with wrap(pipeline, store=data) as without_archive:
+            await batch_of(without_archive).retry()
+            assert not page_files(data / "archive")
+            await batch_of(without_archive, rows(), name="other").run()
+            assert page_files(data / "archive")
+        await coordinator.client.archive()
+    assert open_dataset(named).count_rows() == 2 * ROWS
 
 
 @pytest.mark.usefixtures("forced")
