@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agentraft_ray._util.identity import digest, is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
@@ -15,7 +15,7 @@ from agentraft_ray.checkpoint._pages import PAGE_SWEEP, PageId
 from agentraft_ray.checkpoint._retention import OWN_ROW, RETENTION_FIELD, Lifetime, Retention
 from agentraft_ray.checkpoint._run_store import PruneReport, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
-from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
+from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = [
     "delete_experiment",
@@ -128,20 +128,16 @@ async def _sweep_sealed(store: RunStore, page: PageId) -> float | None:
     if await store.pages.has_batch(page):
         _, [retention] = await store.read_table(BATCH_TABLE_PREFIX + page.batch, [RETENTION_FIELD])
         return _recheck_s(Retention.decode(retention).log_s)
-    try:
-        runs = await store.lifetimes(await store.pages.run_ids(page))
-        logs = {run_id: life for run_id, life in runs.items() if life.has_log}
-        log_s = min((life.retention.log_s for life in runs.values()), default=0)
-        if any(map(_is_live, logs.values())) or await _needed(store, logs):
-            remaining_s = max(life.retention.log_s - (life.age_s or 0) for life in logs.values())
-            return max(remaining_s, _recheck_s(log_s))
-        reserved = (life.retention.id_s - (life.age_s or 0) for life in runs.values())
-        if (reserved_s := max(reserved, default=0)) > 0:
-            return reserved_s if await store.pages.delete_logs(page) else _recheck_s(log_s)
-        return None if await store.pages.delete(page) else _recheck_s(log_s)
-    except ArchiveFileMissing as error:  # One page must not block the schedule.
-        _not_deleted.log("A page of the batch %s was not deleted: %s", page.batch, error)
-        return _MAX_RECHECK_S
+    runs = await store.lifetimes(await store.pages.run_ids(page))
+    logs = {run_id: life for run_id, life in runs.items() if life.has_log}
+    log_s = min((life.retention.log_s for life in runs.values()), default=0)
+    if any(map(_is_live, logs.values())) or await _needed(store, logs):
+        remaining_s = max(life.retention.log_s - (life.age_s or 0) for life in logs.values())
+        return max(remaining_s, _recheck_s(log_s))
+    reserved = (life.retention.id_s - (life.age_s or 0) for life in runs.values())
+    if (reserved_s := max(reserved, default=0)) > 0:
+        return reserved_s if await store.pages.delete_logs(page) else _recheck_s(log_s)
+    return None if await store.pages.delete(page) else _recheck_s(log_s)
 
 
 async def _sweep_batch_part(store: RunStore, name: str) -> float | None:
@@ -166,6 +162,24 @@ async def _sweep_due(store: RunStore) -> bool:
     """Delete or postpone some of the names that are due, and return True if more may be due."""
     if not (names := await store.due_sweeps(_PAGE)):
         return False
+    try:
+        await _sweep_names(store, names)
+    except StoreError:  # An unreadable page must not block the schedule.
+        for name in names:
+            await _sweep_alone(store, name)
+    return len(names) == _PAGE
+
+
+async def _sweep_alone(store: RunStore, name: str) -> None:
+    """Sweep one name, and postpone it if that fails although the server is available."""
+    try:
+        await _sweep_names(store, [name])
+    except StoreError as error:
+        await store.schedule_sweeps({"": None, name: _recheck_s(store.retention.log_s)})
+        _not_deleted.log("The expiry of %s is postponed: %s", name, error)
+
+
+async def _sweep_names(store: RunStore, names: Sequence[str]) -> None:
     delays = {name: await _sweep_batch_part(store, name) for name in names}
     others = (_LINEAGE, _COPIES, _EXPERIMENT, PAGE_SWEEP)
     runs = await store.lifetimes([one for one in names if not one.startswith(others)])
@@ -199,7 +213,6 @@ async def _sweep_due(store: RunStore) -> bool:
             await store.delete_table(lineage_table(root))
     # A full Redis server accepts a write only if it starts with a removal.
     await store.schedule_sweeps({"": None, **delays})
-    return len(names) == _PAGE
 
 
 async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:

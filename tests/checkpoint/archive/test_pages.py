@@ -792,6 +792,28 @@ async def test_page_of_a_deleted_batch_stays_for_a_fork(
 
 
 @pytest.mark.usefixtures("forced")
+@pytest.mark.parametrize("damage", ["missing", "truncated"])
+async def test_unreadable_page_does_not_stop_other_runs_from_expiring(
+    start: Wrap, open_store: Open, server: TestServer, tmp_path: Path, damage: str
+) -> None:
+    coordinator = start()
+    batch = batch_of(coordinator, rows(1))
+    await batch.run()
+    await batch.fork("refund")
+    await batch.delete()
+    await coordinator.close()
+    for path in filter(Path.is_file, (tmp_path / "archive").rglob("*")):
+        path.unlink() if damage == "missing" else path.write_bytes(path.read_bytes()[:-9])
+
+    store = open_store()
+    with redis.Redis.from_url(server.url, decode_responses=True) as client:
+        names = client.zrange("agentraft:{runs}:sweeps", 0, -1)
+        await store.schedule_sweeps(dict.fromkeys([*names, "another-run"], 0))
+        await swept(store, lambda: not client.zscore("agentraft:{runs}:sweeps", "another-run"))
+        assert {*client.zrange("agentraft:{runs}:sweeps", 0, -1)} == {*names}
+
+
+@pytest.mark.usefixtures("forced")
 async def test_prune_deletes_the_pages_of_a_deleted_batch(
     start: Wrap, bank: Bank, server: TestServer, tmp_path: Path
 ) -> None:
