@@ -151,6 +151,8 @@ def copies(text: str, server: TestServer, folder: Path) -> list[str]:
     for path in filter(Path.is_file, folder.rglob("*")):
         if path.suffix == ".parquet":
             content = str(pq.read_table(path).to_pydict()).encode()
+        elif path.suffix == ".tmp" and path.read_bytes() == b"probe":
+            continue  # A cancelled probe leaves its file to the next cleanup.
         else:
             content = zlib.decompress(path.read_bytes())
         found += [str(path)] if text.encode() in content else []
