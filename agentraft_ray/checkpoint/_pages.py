@@ -8,12 +8,9 @@ deletes them uses this interface. See decision 0179.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from agentraft_ray.checkpoint._run_store import ArchiveReport
-
-__all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore"]
+__all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore", "SealTotals"]
 
 PAGE_ROWS = 1_024
 PAGE_SWEEP = "page:"  # The prefix of a page's name in the schedule of sweeps.
@@ -51,11 +48,19 @@ class OpenRows(NamedTuple):
     entries: dict[int, bytes]
 
 
+class SealTotals(NamedTuple):
+    """The runs that seals have moved, and the number and size of the files that they wrote."""
+
+    runs: int = 0
+    files: int = 0
+    file_bytes: int = 0
+
+
 class PageStore(Protocol):
     """The sealed pages of one store. Methods raise `StoreError` if the server or archive fails."""
 
     @property
-    def written(self) -> ArchiveReport:
+    def written(self) -> SealTotals:
         """The totals of all seals by this object."""
 
     async def can_seal(self, batch: str) -> bool:

@@ -25,9 +25,9 @@ from agentraft_ray.checkpoint._archive.files import (
     encode_page,
     new_name,
 )
-from agentraft_ray.checkpoint._pages import PAGE_SWEEP, OpenRows, PageId
+from agentraft_ray.checkpoint._pages import PAGE_SWEEP, OpenRows, PageId, SealTotals
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._run_store import ArchiveReport, RunMeta, RunPlace, in_round_trips
+from agentraft_ray.checkpoint._run_store import RunMeta, RunPlace, in_round_trips
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
@@ -82,7 +82,7 @@ class PageWriter:
         settings: ArchiveSettings,
         check_file: Callable[[str], Awaitable[None]],
     ) -> None:
-        self.written = ArchiveReport(0, 0, 0)
+        self.written = SealTotals()
         self._calls = calls
         self._keys = keys
         self._archived = archived
@@ -197,7 +197,7 @@ class PageWriter:
             if index is None or not is_switched:
                 await self._archiver.discard(CatalogFile(name, registered), is_final=True)
                 return False
-            self.written = ArchiveReport(
+            self.written = SealTotals(
                 self.written.runs + len(exported),
                 self.written.files + 1,
                 self.written.file_bytes + index.file_bytes,
