@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-__all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore"]
+__all__ = ["PAGE_ROWS", "PAGE_SWEEP", "OpenRows", "PageId", "PageStore", "SealTotals"]
 
 PAGE_ROWS = 1_024
 PAGE_SWEEP = "page:"  # The prefix of a page's name in the schedule of sweeps.
@@ -48,11 +48,23 @@ class OpenRows(NamedTuple):
     entries: dict[int, bytes]
 
 
+class SealTotals(NamedTuple):
+    """The runs that seals have moved, and the number and size of the files that they wrote."""
+
+    runs: int = 0
+    files: int = 0
+    file_bytes: int = 0
+
+
 class PageStore(Protocol):
     """The sealed pages of one store. Methods raise `StoreError` if the server or archive fails."""
 
-    async def can_seal(self) -> bool:
-        """Return True if this process has an archive to which it may write pages."""
+    @property
+    def written(self) -> SealTotals:
+        """The totals of all seals by this object."""
+
+    async def can_seal(self, batch: str) -> bool:
+        """Return True if this process has an archive to which it may write a batch's pages."""
 
     async def enable(self, batch: str) -> None:
         """Make the archiver leave the runs of a batch's succeeded rows to their pages."""
