@@ -426,7 +426,8 @@ class Client(DecisionVerbs):
         Args:
             run_ids: The runs to read. By default, all finished runs.
             trust_verifiers: Also return outputs that only a verifier passed or rejected. These
-                labels repeat that verifier's errors.
+                labels repeat that verifier's errors. A first stage's answers are omitted, but not
+                the output of a parent or later step that has passed such an answer on.
         """
         run_ids = await self.store.finished_runs() if run_ids is None else run_ids
         cases = await cases_of_runs(self.logs, map(check_run_id, run_ids))
@@ -786,9 +787,18 @@ class Client(DecisionVerbs):
 
         This also seals the pages of large batches. See `RunStore.archive_finished`.
         """
-        if not older_than_s:
-            await seal_batches(self.logs)
-        return await self.store.archive_finished(older_than_s)
+        pages = self.store.pages
+        if pages is None or older_than_s:
+            return await self.store.archive_finished(older_than_s)
+        before = pages.written
+        await seal_batches(self.logs)
+        after = pages.written
+        others = await self.store.archive_finished()
+        return ArchiveReport(
+            others.runs + after.runs - before.runs,
+            others.files + after.files - before.files,
+            others.file_bytes + after.file_bytes - before.file_bytes,
+        )
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
         """Delete the logs of finished runs that no batch, parent or fork needs.

@@ -36,6 +36,7 @@ from agentraft_ray.checkpoint._batches import sealing
 from agentraft_ray.checkpoint._batches.table import seal_batches
 from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
+from agentraft_ray.checkpoint._run_store import ArchiveReport
 from agentraft_ray.checkpoint.redis import _group_commit, _page_writer, _server_calls
 from agentraft_ray.checkpoint.redis._archive_schedule import Backlog
 from agentraft_ray.checkpoint.redis._page_writer import PageWriter
@@ -150,6 +151,8 @@ def copies(text: str, server: TestServer, folder: Path) -> list[str]:
     for path in filter(Path.is_file, folder.rglob("*")):
         if path.suffix == ".parquet":
             content = str(pq.read_table(path).to_pydict()).encode()
+        elif path.suffix == ".tmp" and path.read_bytes() == b"probe":
+            continue  # A cancelled probe leaves its file to the next cleanup.
         else:
             content = zlib.decompress(path.read_bytes())
         found += [str(path)] if text.encode() in content else []
@@ -315,6 +318,48 @@ async def test_reader_follows_a_page_that_is_sealed_again(
         archived = reader.client.store._archived
         before(monkeypatch, archived, "run", lambda: batch_of(writer, rows(next(sizes))).run())
         assert await read(reader)
+
+
+@pytest.mark.usefixtures("forced")
+async def test_archive_reports_the_pages_that_it_seals(
+    start: Wrap, open_store: Open, tmp_path: Path
+) -> None:
+    await batch_of(start(store=open_store(archive="off")), rows()).run()
+    client = start().client
+    report = await client.archive()
+    [file] = tmp_path.rglob("*.parquet")
+    assert report == ArchiveReport(2 * ROWS, 1, file.stat().st_size)
+    assert await client.archive() == ArchiveReport(0, 0, 0)
+
+
+@pytest.mark.usefixtures("forced")
+async def test_page_without_its_rows_counts_as_missing(
+    start: Wrap, open_store: Open, tmp_path: Path
+) -> None:
+    await batch_of(start(), rows()).run()
+    assert await open_store().count_unlisted() == 0
+    shutil.rmtree(tmp_path / "archive" / "agentraft" / "_rows")
+    assert await open_store().count_unlisted() == 2 * ROWS
+
+
+@pytest.mark.usefixtures("forced")
+async def test_default_archive_takes_no_page_from_a_named_archive(
+    bank: Bank, tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    named = tmp_path / "named"
+    pipeline = Pipeline([bank.step()], "bank")
+    bank.failing = {"1"}
+    async with wrap(pipeline, store=data, archive=named) as coordinator:
+        await batch_of(coordinator, rows()).run()
+        bank.failing = set()
+        async with wrap(pipeline, store=data) as without_archive:
+            await batch_of(without_archive).retry()
+            assert not page_files(data / "archive")
+            await batch_of(without_archive, rows(), name="other").run()
+            assert page_files(data / "archive")
+        await coordinator.client.archive()
+    assert open_dataset(named).count_rows() == 2 * ROWS
 
 
 @pytest.mark.usefixtures("forced")
@@ -746,6 +791,28 @@ async def test_page_of_a_deleted_batch_stays_for_a_fork(
     with pytest.raises(RunExpired):  # The id stays reserved.
         await coordinator.client.logs.fold(row.run_id)
     assert not on_server(server)["entries"]
+
+
+@pytest.mark.usefixtures("forced")
+@pytest.mark.parametrize("damage", ["missing", "truncated"])
+async def test_unreadable_page_does_not_stop_other_runs_from_expiring(
+    start: Wrap, open_store: Open, server: TestServer, tmp_path: Path, damage: str
+) -> None:
+    coordinator = start()
+    batch = batch_of(coordinator, rows(1))
+    await batch.run()
+    await batch.fork("refund")
+    await batch.delete()
+    await coordinator.close()
+    for path in filter(Path.is_file, (tmp_path / "archive").rglob("*")):
+        path.unlink() if damage == "missing" else path.write_bytes(path.read_bytes()[:-9])
+
+    store = open_store()
+    with redis.Redis.from_url(server.url, decode_responses=True) as client:
+        names = client.zrange("agentraft:{runs}:sweeps", 0, -1)
+        await store.schedule_sweeps(dict.fromkeys([*names, "another-run"], 0))
+        await swept(store, lambda: not client.zscore("agentraft:{runs}:sweeps", "another-run"))
+        assert {*client.zrange("agentraft:{runs}:sweeps", 0, -1)} == {*names}
 
 
 @pytest.mark.usefixtures("forced")
