@@ -6,10 +6,11 @@ again, so a reader that finds it missing repeats its lookup.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
+
+from msgspec import msgpack
 
 from agentraft_ray._util.identity import GENESIS, row_of_run
 from agentraft_ray.checkpoint._archive.files import FileIndex, IndexRow, RunEnd
@@ -27,22 +28,15 @@ from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, lua, token
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError
 
-__all__ = ["SERIES_FIELD", "Lookup", "SealedRows", "SealedRun", "lacks_rows"]
+__all__ = ["SERIES_FIELD", "Lookup", "SealedRows", "SealedRun"]
 
 SERIES_FIELD = "pages"
 """The field of a batch's table that has the series of its pages, once sealing is enabled."""
 
-_ROW_FIELD = re.compile(r"r\d+|k[0-9a-f]{24}")
 _EXPIRED = b"expired"
 _CHUNK_RUNS = 500
 _FIND = lua("page_functions", "page_find")
 _RELEASE = lua("index_functions", "catalog_functions", "page_functions", "page_release")
-
-
-def lacks_rows(fields: Sequence[str], values: Sequence[bytes | None]) -> bool:
-    """Return True if a field that a batch's table lacks is the entry or the key of a row."""
-    pairs = zip(fields, values, strict=True)
-    return any(value is None and _ROW_FIELD.fullmatch(field) for field, value in pairs)
 
 
 class SealedRun(NamedTuple):
@@ -122,9 +116,9 @@ class SealedRows:
         self, batch: str, fields: Sequence[str]
     ) -> tuple[list[bytes | None], dict[str, str]]:
         """Return the value of each field, and the file of each field that is sealed."""
+        arguments = ("read", msgpack.encode(list(fields)))
         missing = None
         while True:
-            arguments = ("read", *fields)
             replies = await self._calls.run_script(PAGE_TABLE, self._keys.batch(batch), arguments)
             files = {
                 field: reply[0].decode()

@@ -102,7 +102,7 @@ from agentraft_ray.checkpoint.redis._scripts import (
     meta_of,
     refused,
 )
-from agentraft_ray.checkpoint.redis._sealed_rows import SERIES_FIELD, SealedRows, lacks_rows
+from agentraft_ray.checkpoint.redis._sealed_rows import SERIES_FIELD, SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import LoopState, ServerAddress, ServerCalls
 from agentraft_ray.errors import (
     ArchiveFileMissing,
@@ -345,6 +345,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         self._index = RunIndex(calls, self.keys, self.metas)
         self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
         self._sealed = SealedRows(calls, self.keys, self._archived)
+        self._paged_tables: set[str] = set()  # The tables that are known to have sealed rows.
         self._archiver = Archiver(
             calls,
             self.keys,
@@ -1286,12 +1287,15 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             fields: The non-empty names of the fields to read.
         """
         key = self.keys.table(check_run_id(name))
-        series, version, *values = await self._calls.read(
-            lambda client: client.hmget(key, [SERIES_FIELD, "", *fields]), key
-        )
-        if series and name.startswith(BATCH_TABLE_PREFIX) and lacks_rows(fields, values):
-            batch = name.removeprefix(BATCH_TABLE_PREFIX)
-            version, *values = await self._sealed.read_table(batch, ["", *fields])
+        if name not in self._paged_tables:
+            series, version, *values = await self._calls.read(
+                lambda client: client.hmget(key, [SERIES_FIELD, "", *fields]), key
+            )
+            if not (series and name.startswith(BATCH_TABLE_PREFIX)):
+                return version or b"", values
+            self._paged_tables.add(name)
+        batch = name.removeprefix(BATCH_TABLE_PREFIX)
+        version, *values = await self._sealed.read_table(batch, ["", *fields])
         return version or b"", values
 
     async def change_table(self, name: str, change: TableChange) -> TableReply:

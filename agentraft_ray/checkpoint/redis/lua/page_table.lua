@@ -12,22 +12,31 @@ function operations.enable()
   call('HSET', TABLE, 'pages', (call('HGET', INDEX, 'series') or 0) + 1)
 end
 
+local places = {}  -- The {file} of each page that was read, or false.
+
 local function sealed_value(field)
-  local position, key = string.match(field, '^r(%d+)$'), string.match(field, '^k(%x+)$')
+  local position = string.match(field, '^r(%d+)$')
   if position then
-    local file = page_state(INDEX, series, math.floor(position / PAGE_ROWS))
-    return file and {file}
-  elseif key and #key == 24 then
+    local number = math.floor(position / PAGE_ROWS)
+    if places[number] == nil then
+      local file = page_state(INDEX, series, number)
+      places[number] = file and {file} or false
+    end
+    return places[number]
+  end
+  local key = string.match(field, '^k(%x+)$')
+  if key and #key == 24 then
     local found, _, value = find_key(INDEX, key)
     return found == series and value
   end
 end
 
--- Arguments: fields. Returns their values, with {file} in place of a sealed entry.
+-- Arguments: an encoded list of fields, because the client packs separate arguments slowly.
+-- Returns their values, with {file} in place of a sealed entry.
 function operations.read()
   local values = {}
-  for i = 2, #ARGV do
-    values[i - 1] = call('HGET', TABLE, ARGV[i]) or series and sealed_value(ARGV[i]) or false
+  for i, field in ipairs(cmsgpack.unpack(ARGV[2])) do
+    values[i] = call('HGET', TABLE, field) or series and sealed_value(field) or false
   end
   return values
 end
