@@ -44,7 +44,7 @@ def watch_stages(head: Head, stages: Mapping[str, StageUse]) -> None:
 
 
 def _idle_warning(name: str, counts: StageCounts) -> str:
-    """Return a warning if a stage has always abstained, which is no baseline for drift."""
+    """Return a warning if a stage has abstained on all of its rows."""
     if counts.abstained < counts.rows:
         return ""
     return (

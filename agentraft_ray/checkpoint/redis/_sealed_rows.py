@@ -165,13 +165,16 @@ class SealedRows:
 
     # --- Runs ---
 
+    def row_of(self, run_id: str) -> tuple[str, str] | None:
+        """Return the batch's name and the row's key of a run that may be sealed, or else None."""
+        return None if self._calls.is_cluster else row_of_run(run_id)
+
     def _by_batch(self, run_ids: Sequence[str]) -> dict[str, dict[str, str]]:
         """Return the row's key of each run that may be sealed, by batch."""
         batches = defaultdict[str, dict[str, str]](dict)
-        if not self._calls.is_cluster:
-            for run_id in run_ids:
-                if row := row_of_run(run_id):
-                    batches[row[0]][run_id] = row[1]
+        for run_id in run_ids:
+            if row := self.row_of(run_id):
+                batches[row[0]][run_id] = row[1]
         return batches
 
     def _search(self, batch: str, keys: Mapping[str, str]) -> tuple[list[str], list[str]]:
@@ -213,8 +216,7 @@ class SealedRows:
 
     def _find_blocking(self, run_id: str) -> Lookup | None:
         """Like `find`, for one run and without an event loop. A damaged page raises its error."""
-        row = row_of_run(run_id)
-        if row is None or self._calls.is_cluster:
+        if (row := self.row_of(run_id)) is None:
             return None
         keys, arguments = self._search(row[0], {run_id: row[1]})
         found = earlier = None
@@ -249,7 +251,7 @@ class SealedRows:
 
     async def release(self, run_id: str) -> None:
         """Give a sealed run its own tombstone, so that it can be restored or deleted."""
-        if (row := row_of_run(run_id)) is None:
+        if (row := self.row_of(run_id)) is None:
             return
         batch, key = row
         table, index = self._keys.batch(batch)

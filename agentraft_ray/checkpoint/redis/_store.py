@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.identity import check_run_id, check_run_ids, row_of_run
+from agentraft_ray._util.identity import check_run_id, check_run_ids
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.checkpoint._holds import sweep
@@ -534,10 +534,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         items = []
         keys = []
         for at, new in enumerate(admissions):
-            batch, row_key = (None if self._calls.is_cluster else row_of_run(new.run_id)) or (
-                "",
-                "",
-            )
+            batch, row_key = self._sealed.row_of(new.run_id) or ("", "")
             nonce = new.nonce or nonces[8 * at : 8 * at + 8]
             file = searched.get(new.run_id, "")
             items.append(admit_item(new, nonce, self.retention, row_key, file))
