@@ -368,6 +368,10 @@ def uses_own_settings(_: Any) -> Any:
     return of
 
 
+def omits_the_row(admit_item: Any) -> Any:
+    return lambda new, nonce, default, _row_key, file: admit_item(new, nonce, default, "", file)
+
+
 MONTH = call("prune_or_wait_a_month")
 NOT_INHERITED = (InheritedRetention, "of", uses_own_settings)
 NOT_NEEDED = (_holds, "_needed", returns_later(frozenset()))
@@ -459,7 +463,7 @@ BUGS |= {
     ),
     "admission_ignores_sealed_rows": Mutant(
         "twice",
-        planted((_store, "row_of_run", always(None))),
+        planted((_store, "admit_item", omits_the_row)),
         chain(call("start", Release()), call("stall_driver")),
         "batches",
         "sealed",
