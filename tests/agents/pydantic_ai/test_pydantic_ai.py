@@ -62,7 +62,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.tools import DeferredToolRequests, ToolDefinition, ToolDenied
 from pydantic_ai.toolsets import ExternalToolset, FunctionToolset
 
-from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
+from agentraft_ray import Guard, Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray._providers.prices import Price
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -1029,3 +1029,17 @@ async def test_experiment_approves_a_tool_that_then_does_not_run() -> None:
         async with wrap(version("2"), verifier=RulesVerifier(), store=old.client.store) as new:
             found = await new.batch(name="mails").aio.experiment()
     assert (found.old.shipped, found.new.shipped, found.differing, sent) == (1, 1, 0, ["mail"])
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+async def test_only_a_declared_tool_has_an_idempotency_key(is_declared: bool) -> None:
+    def refund(order: str) -> str:
+        """Refund an order."""
+        return current_step().idempotency_key
+
+    tool = Guard().effect(refund) if is_declared else refund
+    step = Step("support", pydantic_ai(Agent(TestModel(), tools=[tool])))
+    async with wrap(step, verifier=RulesVerifier(), store="memory") as coordinator:
+        result = await coordinator.run(TASK)
+    assert result.success == is_declared
+    assert is_declared or "ctx.once" in str(result.error)

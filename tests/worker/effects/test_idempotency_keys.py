@@ -8,11 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from pydantic_ai import Agent
-from pydantic_ai.models.test import TestModel
 
 from agentraft_ray import Guard, NonRetryableError, Step, StepContext, SyncStepContext, Vote
-from agentraft_ray.agents import current_step, pydantic_ai
 from tests.worker.helpers import TASK, coordinator_for
 
 pytestmark = pytest.mark.slow
@@ -87,20 +84,6 @@ async def test_effect_keeps_its_key_after_an_unknown_outcome() -> None:
         await coordinator.answer(fork, "no")
         assert (await coordinator.resume(fork)).output == "refunded"
     assert keys == [keys[0]] * 2
-
-
-@pytest.mark.parametrize("is_declared", [True, False])
-async def test_tool_of_an_agent_needs_a_declaration(is_declared: bool) -> None:
-    def refund(order: str) -> str:
-        """Refund an order."""
-        return current_step().idempotency_key
-
-    tool = Guard().effect(refund) if is_declared else refund
-    step = Step("support", pydantic_ai(Agent(TestModel(), tools=[tool])))
-    async with coordinator_for(step) as coordinator:
-        result = await coordinator.run(TASK)
-    assert result.success == is_declared
-    assert is_declared or "ctx.once" in str(result.error)
 
 
 @pytest.mark.parametrize("place", ["step", "call", "caught", "vote", "rule", "child of an effect"])
