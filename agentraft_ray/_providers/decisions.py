@@ -106,12 +106,7 @@ async def open_client(config: ProviderConfig) -> DecisionClient:
     """Create a client for the server and key in `config`."""
     import openai  # noqa: PLC0415 - optional dependency
 
-    client = DecisionClient(openai, openai.AsyncOpenAI, config)
-    if config.provider == SYSTEM_ONE:  # The SDK has read the user's settings for OpenAI.
-        client._sdk.organization = None
-        client._sdk.project = None
-        client._sdk._custom_headers = {}
-    return client
+    return DecisionClient(openai, openai.AsyncOpenAI, config)
 
 
 class DecisionClient(SdkClient):

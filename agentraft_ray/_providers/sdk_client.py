@@ -42,6 +42,11 @@ class SdkClient:
             timeout=config.limits.call_timeout_s,
             http_client=_aiohttp_client(package, config),
         )
+        if provider.url or not config.is_default_server(os.environ):
+            # The SDK has read these from the environment, where they are meant for another server.
+            self._sdk.organization = None
+            self._sdk.project = None
+            self._sdk._custom_headers = {}
         self._usage_fields = self.usage_fields
         self._timeout_class = package.Timeout
         is_azure = "api-version" in parameters and self._sdk.api_key

@@ -98,8 +98,9 @@ async def test_unknown_authority_waits_for_an_operator(provider: str, tmp_path: 
     assert server.requests == []
 
 
-async def test_gateway_receives_its_path_and_custom_headers(
-    provider: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_default", [True, False])
+async def test_only_the_default_gateway_receives_the_headers_of_the_environment(
+    provider: str, is_default: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heads: list[bytes] = []
 
@@ -108,10 +109,16 @@ async def test_gateway_receives_its_path_and_custom_headers(
 
     monkeypatch.setenv(f"{provider.upper()}_CUSTOM_HEADERS", "api-key: secret")
     monkeypatch.setenv("OPENAI_ADMIN_KEY", "admin")
+    monkeypatch.setenv("OPENAI_ORG_ID", "secret")
+    monkeypatch.setenv("OPENAI_PROJECT_ID", "secret")
     async with listening(note) as address:
-        await outage_at(provider, f"http://{address}/openai/v1/")
+        url = f"http://{address}/openai/v1/"
+        if is_default:
+            monkeypatch.setenv(f"{provider.upper()}_BASE_URL", url)
+        await outage_at(provider, url)
     assert heads[0].startswith(b"POST /openai/v1/")
-    assert b"api-key: secret" in heads[0]
+    assert (b"api-key: secret" in heads[0]) == is_default
+    assert (b"secret" in heads[0]) == is_default
     assert b"admin" not in heads[0]
 
 
