@@ -16,7 +16,7 @@ from msgspec import msgpack
 from agentraft_ray.batch._dropped_columns import stored_tasks
 from agentraft_ray.batch._extrapolation import Inputs
 from agentraft_ray.batch._row_costs import task_size
-from agentraft_ray.checkpoint._batches.sealing import MIN_BATCH_ROWS
+from agentraft_ray.checkpoint._batches.sealing import is_sealable_batch
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -101,7 +101,7 @@ class StoreForecaster:
         measured = await self._measured() if rows > _MEASURED_ROWS else None
         row = measured or _Row(0, steps * _STEP_BYTES, _ENTRY_BYTES)
         row = row.with_task((new.size + again * row.task) / rows)
-        is_sealed = await self._is_sealed(self._head.size + new.rows)
+        is_sealed = await self._is_sealed(new.rows)
         whole = self._whole_rows(rows) if memory.has_archive else rows
         moved = self._sealed_bytes() if is_sealed else row.entry + _ARCHIVED_BYTES
         total = whole * row.whole + (rows - whole) * moved + is_sealed * _INDEX_BYTES
@@ -124,9 +124,9 @@ class StoreForecaster:
         ]
         return _Row(*map(fmean, zip(*rows, strict=True))) if rows else None
 
-    async def _is_sealed(self, size: int) -> bool:
+    async def _is_sealed(self, new_rows: int) -> bool:
         pages = self._logs.store.pages
-        if pages is None or size < MIN_BATCH_ROWS:
+        if pages is None or not is_sealable_batch(self._table.name, self._head, new_rows):
             return False
         with contextlib.suppress(StoreError):
             return await pages.can_seal(self._table.name)

@@ -19,7 +19,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.errors import BatchNotFound, StoreError
 
-__all__ = ["MIN_BATCH_ROWS", "SealPage", "Sealer", "seal_page"]
+__all__ = ["SealPage", "Sealer", "is_sealable_batch", "seal_page"]
 
 MIN_BATCH_ROWS = PAGE_ROWS
 """The size from which a batch is sealed. A smaller one uses little memory, and needs no pyarrow."""
@@ -86,10 +86,10 @@ def _is_sealable(entry: _Entry) -> bool:
     return entry.status == "succeeded"
 
 
-def _is_sealable_batch(name: str, head: _Head) -> bool:
-    """Return True if a batch is large enough to be sealed, and is not deleted with its runs."""
+def is_sealable_batch(name: str, head: _Head, new_rows: int = 0) -> bool:
+    """Return True if a batch is large enough with `new_rows`, and is not deleted with its runs."""
     is_temporary = is_experiment(name) or head.pipeline.startswith(JOBS_PIPELINE)
-    return not is_temporary and max(head.size, head.expected or 0) >= MIN_BATCH_ROWS
+    return not is_temporary and max(head.size + new_rows, head.expected or 0) >= MIN_BATCH_ROWS
 
 
 async def seal_page(logs: RunLogs, batch: str, number: int) -> bool:
@@ -244,7 +244,7 @@ class Sealer:
         if self._pages is None:
             return False
         head = await self._table.head(_HEAD_AGE_S)
-        if not _is_sealable_batch(self._table.name, head):
+        if not is_sealable_batch(self._table.name, head):
             return False
         if self._enabled == head.salt:
             return True

@@ -84,6 +84,10 @@ class Survey(NamedTuple):
     indexed: dict[RunPart, int]
     files: Sequence[CatalogFile]
 
+    def file(self, name: str) -> CatalogFile | None:
+        """Return the file with this name, or None if the catalog does not list it."""
+        return next((file for file in self.files if file.name == name), None)
+
     def published(self) -> list[tuple[CatalogFile, FileEntry]]:
         """Return the published archive files that have not expired, newest first."""
         return [

@@ -132,8 +132,7 @@ class _FileErasure(NamedTuple):
         return has_data
 
     async def _listed(self) -> CatalogFile | None:
-        files = (await self.archived.catalog.survey()).files
-        return next((file for file in files if file.name == self.name), None)
+        return (await self.archived.catalog.survey()).file(self.name)
 
     async def _is_in_use(self) -> bool:
         """Return False for the file of a page that was revoked, or has just been replaced."""

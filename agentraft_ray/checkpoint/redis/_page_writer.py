@@ -211,8 +211,7 @@ class PageWriter:
         if not state:
             return None
         name = state.split()[0].decode()
-        files = (await self._catalog.survey()).files
-        return next((file for file in files if file.name == name), CatalogFile(name))
+        return (await self._catalog.survey()).file(name) or CatalogFile(name)
 
     async def _select(self, batch: str, keys: Mapping[int, str]) -> _Selection:
         """Return as many rows as fit one seal, and their finished runs that are on the server."""
