@@ -66,11 +66,21 @@ class ComparisonReport:
                 printer.note(advice)
         if self.max_loss is None:
             return STOPPED if comparison.pause else OK
-        is_excluded = comparison.excludes_loss(self.max_loss)
-        printer.note(
-            f"A loss of {self.max_loss:g} points is {'' if is_excluded else 'not '}excluded."
-        )
-        return OK if is_excluded else FAILED
+        printer.note(_loss_text(comparison, self.max_loss))
+        return OK if comparison.excludes_loss(self.max_loss) else FAILED
+
+
+def _loss_text(comparison: BatchComparison, points: float) -> str:
+    loss = f"A loss of {points:g} points is"
+    if comparison.excludes_loss(points):
+        if comparison.optimism:
+            return f"{loss} excluded, but the verdict is optimistic. Confirm it on new rows."
+        return f"{loss} excluded."
+    changes = -(comparison.right_change.value or 0), comparison.wrong_change.value or 0
+    is_labelled = comparison.labels == comparison.differing and not comparison.unfinished
+    if is_labelled and 100 * max(changes) < points:
+        return f"{loss} not excluded. Compare more rows, because all that differ have a label."
+    return f"{loss} not excluded."
 
 
 def _advice(comparison: BatchComparison) -> str:
@@ -79,7 +89,8 @@ def _advice(comparison: BatchComparison) -> str:
         return "To continue: repeat the command that started these rows."
     if comparison.basis == "draw" and comparison.unlabelled:
         return f"To label them: agentraft review --web{store}, and open the batch's comparison."
-    if comparison.verdict == "undecided" and comparison.basis in (None, "audit"):
+    can_draw = comparison.basis in (None, "audit") and comparison.labels < comparison.differing
+    if comparison.verdict == "undecided" and can_draw:
         names = f"{comparison.old.name} {comparison.new.name}"
         return (
             f"To label rows that differ: agentraft batch compare {names} --draw {_DRAW_ROWS}{store}"

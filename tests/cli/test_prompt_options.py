@@ -224,6 +224,11 @@ def test_pilot_and_first_stage(
     assert agentraft("batch", "run", "--name", "june").code == 0
     assert len(model.requests) == 6
 
+    # The guide's test on new rows: the large model repeats only the rows that had the stage.
+    agentraft("batch", "experiment", "june", *PROMPT)
+    found = agentraft("batch", "compare", "june", "--draw", "80", "--json").document
+    assert (found["rows"], found["unlabelled"], len(model.requests)) == (4, 4, 10)
+
 
 @pytest.mark.slow
 def test_experiment_tries_an_edited_prompt(

@@ -200,8 +200,9 @@ def test_missing_folder_is_not_replaced_by_the_model_of_the_hub(
     for verifier in (VLLMVerifier, TrainedVerifier, remote):
         with pytest.raises(InvalidConfig, match="must be an existing folder"):
             verifier(Path("./owner/name"))
-    with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
+    with pytest.raises(InvalidConfig, match="must be a folder on this machine") as raised:
         VLLMVerifier("./owner/name")
+    assert f"There is no folder {tmp_path / 'owner' / 'name'}." in str(raised.value)
 
     (tmp_path / "owner").mkdir()
     for opener in (VLLMVerifier, remote, lambda name: llm("{text}", model=f"vllm:{name}")):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -105,8 +106,11 @@ class StageResult:
                 f"{', '.join(taken)}. Check these classes, because a rare one can vanish."
             )
         saving = self.answered_share * (1 - SPOT_CHECK_SHARE)
-        yield f"Expect {100 * saving:.0f} % fewer calls of the large model with this argument:"
         first = f"{TRAINED}:{address}"
+        yield (
+            f"Expect {100 * saving:.0f} % fewer calls of the large model. Add --model "
+            f"{shlex.quote(first)} to a --prompt job, or in Python:"
+        )
         if all(len(stage) == 1 for stage in self.next_stages):
             others = [stage[0] for stage in self.next_stages] or ["PROVIDER:MODEL"]
             yield f"  llm(..., model={json.dumps([first, *others], ensure_ascii=False)})"

@@ -82,6 +82,7 @@ def test_labels_choose_the_threshold_with_the_fewest_errors() -> None:
     assert not stage.taken_classes
     report = list(stage.lines("./teams"))
     assert "Expect 65 % fewer calls" in report[-2]
+    assert "--model trained:./teams" in report[-2]
     assert report[-1].endswith('model=["trained:./teams", "openai:large"])')
     # With fewer labels, the rows that it corrects count as differences.
     assert stage_of(corrects + agrees + errs[1:]).record.min_probability is None
