@@ -14,6 +14,7 @@ from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit, ComparisonAudit
+from agentraft_ray.evaluation._training.stored_labels import BatchSample
 from tests.batch.versions import Desk, choose_teams, enter_teams, team
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -96,6 +97,28 @@ async def test_labels_of_a_draw_estimate_no_error_rate_and_certify_no_later_vers
     await enter_teams(errors)
     with pytest.raises(InvalidConfig, match="labelled before the pipeline changed"):
         await errors.calibrate(0.9)
+
+
+async def test_labels_of_a_draw_measure_no_training_until_the_audit_reaches_them() -> None:
+    desk, _, audit = await two_batches(8, range(4), ())
+    errors = Audit(coordinator := desk.version("a", range(4)), "old")
+    await errors.draw()
+    first_gap = next(
+        at for at, item in enumerate(await errors.unlabelled(None)) if int(item.row_id) >= 4
+    )
+    await audit.draw(4)
+    await choose_teams(audit)
+
+    async def representative() -> tuple[int, int]:
+        trained = await (await BatchSample.draw(coordinator.client, "old")).labelled_outputs()
+        return (
+            sum(output.case.is_representative for output in trained),
+            sum(case.is_representative for case in await errors.cases()),
+        )
+
+    assert await representative() == (first_gap, first_gap)
+    await enter_teams(errors)
+    assert await representative() == (8, 8)
 
 
 async def test_draw_belongs_to_one_pair_of_versions() -> None:

@@ -438,9 +438,10 @@ class Audit:
         Call `mark_trained` if a verifier learns from the cases.
         """
         sample = await self._store.sample()
+        uncounted = await self._store.uncounted()
         cases = []
         async for entries in self._table.scan():
-            rows = await self._store.rows([entry.position for entry in entries])
+            rows = await self._store.training_rows([it.position for it in entries], uncounted)
             for entry in entries:
                 row = rows.get(entry.position)
                 cases += await self._reader.labelled_cases(entry, row, self._grader, sample)

@@ -269,6 +269,31 @@ class SampleStore:
             await asyncio.sleep(0)
         return {row.position: row for row in rows}
 
+    async def uncounted(self) -> set[int]:
+        """Return the positions of the drawn rows from the first that has no label or answer."""
+        rows = await self.rows((await self.sample()).positions)
+        uncounted = set(rows)
+        for position, row in rows.items():
+            if row.needs_label:
+                entries = await self._table.entries([position])
+                if not any(entry.right_answer(row.answered_step) for entry in entries):
+                    break
+            uncounted.remove(position)
+        return uncounted
+
+    async def training_rows(
+        self, positions: Sequence[int], uncounted: Collection[int]
+    ) -> dict[int, AuditRow]:
+        """Return the `rows`, of which the `uncounted` ones appear as not drawn.
+
+        Beyond a gap in the labels, a review or a comparison has selected the rows that it answers.
+        """
+        rows = await self.rows(positions)
+        for position, row in rows.items():
+            if position in uncounted:
+                row.sample = ""
+        return rows
+
     async def change(
         self,
         known: Sample,

@@ -79,10 +79,12 @@ class BatchSample:
         sampler = RowSampler[_Row](max_rows)
         head = await table.head()
         random_end = _end_of_read_keys(head)
+        audit = SampleStore(table)
+        uncounted = await audit.uncounted()
         bar = ProgressLine()
         try:
             async for entries in table.scan():
-                audited = await SampleStore(table).rows([entry.position for entry in entries])
+                audited = await audit.training_rows([it.position for it in entries], uncounted)
                 for entry in entries:
                     if not entry.is_gone and not _is_of_pilot(entry):
                         random_end = min(random_end, entry.key)
