@@ -38,6 +38,7 @@ _RUN_BYTES = 1_400  # The keys, metadata and index entries of a run and its row.
 _ARCHIVED_BYTES = 600  # The part of those that stays if the run is archived on its own.
 _SEALED_BYTES = 30
 _SEALED_ENCRYPTED_BYTES = 85
+_LEDGER_BYTES = 800  # The table of a row that has run again. It stays on the server.
 _INDEX_BYTES = 5_000_000  # The fixed part of the index of sealed rows.
 _UNMOVED_ROWS = 2 * PAGE_ROWS  # The finished rows that are on their way to the archive.
 
@@ -105,6 +106,7 @@ class StoreForecaster:
         whole = self._whole_rows(rows) if memory.has_archive else rows
         moved = self._sealed_bytes() if is_sealed else row.entry + _ARCHIVED_BYTES
         total = whole * row.whole + (rows - whole) * moved + is_sealed * _INDEX_BYTES
+        total += again * _LEDGER_BYTES
         return StoreForecast(round(total), _warning(memory, rows, total, rows * row.entry))
 
     async def _measured(self) -> _Row | None:

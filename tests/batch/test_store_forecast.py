@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, Step, StepContext
-from agentraft_ray.batch import AsyncBatch, BatchPlan
+from agentraft_ray.batch import AsyncBatch, BatchPlan, _store_forecast
+from agentraft_ray.checkpoint._batches import sealing
 from tests.batch.shop import batch_of, coordinator_of
 from tests.checkpoint.servers import TestServer, binaries, running, running_cluster
 
@@ -91,7 +92,8 @@ async def test_finished_rows_predict_the_growth(server: TestServer, size: int, c
         assert (await batch.plan()).store_bytes is None
     async with copier(server.url, "2") as coordinator:
         retry = await batch_of(coordinator, None).plan("retry", stale=True)
-    assert retry.store_bytes == pytest.approx(1.2 * (plan.store_bytes or 0), rel=0.05)
+    ledgers = 240 * _store_forecast._LEDGER_BYTES
+    assert retry.store_bytes == pytest.approx(1.2 * (plan.store_bytes or 0) + ledgers, rel=0.05)
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv"])
@@ -148,6 +150,22 @@ async def test_archive_leaves_a_few_pages(server: TestServer, tmp_path: Path) ->
     assert "Memory of the store: about 4" in str(whole)
     assert not sealed.store_warning
     assert "despite archive=" in long.store_warning
+
+
+async def test_sealed_rows_that_run_again_count_their_ledgers(
+    server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sealing, "MIN_BATCH_ROWS", 1)
+    monkeypatch.setattr(_store_forecast, "_INDEX_BYTES", 0)
+    monkeypatch.setattr(_store_forecast, "_UNMOVED_ROWS", 0)
+    async with copier(server.url, archive=tmp_path) as coordinator:
+        await batch_of(coordinator, texts(100, 10)).run()
+    before = used_bytes(server)
+    async with copier(server.url, "2", archive=tmp_path) as coordinator:
+        batch = batch_of(coordinator, None)
+        plan = await batch.plan("retry", stale=True)
+        await batch.retry(stale=True)
+    assert 0.9 < (plan.store_bytes or 0) / (used_bytes(server) - before) < 1.4
 
 
 async def test_cluster_says_that_it_does_not_seal(tmp_path: Path) -> None:
