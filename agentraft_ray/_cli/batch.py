@@ -23,7 +23,13 @@ from agentraft_ray._cli.batch_definition import (
     last_prompt,
 )
 from agentraft_ray._cli.cancel import cancel_rows, pause
-from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
+from agentraft_ray._cli.coordinators import (
+    as_ctrl_c,
+    cluster_of,
+    in_process,
+    names_input,
+    resolve_pipeline,
+)
 from agentraft_ray._cli.options import (
     Command,
     RunOptions,
@@ -245,8 +251,8 @@ def run(
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
     Parquet, JSONL, CSV or TSV file, or a directory of them, on disk, S3, GCS or Azure. It may
     also be a folder or a quoted glob of documents, whose rows have the column `file`. Without
-    INPUT, only the rows that have started continue. With --prompt, omit PIPELINE. With only
-    --name, the batch continues with its last pipeline or prompt.
+    INPUT, only the rows that have started continue. With --prompt, omit PIPELINE. Without
+    either, the batch continues with its last pipeline or prompt.
 
     \b
     Examples:
@@ -264,18 +270,26 @@ def run(
         pipeline, rows = None, pipeline
         if rows and not name:
             name = default_batch_name(rows, options["output"])
+    elif pipeline and rows is None and names_input(pipeline):
+        pipeline, rows = None, pipeline
     if not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)
-    return job.execute(
-        pipeline or "",
-        lambda opened: opened.plan(allow=job.allow, sample=sample),
-        lambda opened, shared: opened.run(sample=sample, **shared),
-        rows=rows,
-        id_column=id_column,
-        answer_column=answer_column,
-        goal=goal,
-    )
+    try:
+        return job.execute(
+            pipeline or "",
+            lambda opened: opened.plan(allow=job.allow, sample=sample),
+            lambda opened, shared: opened.run(sample=sample, **shared),
+            rows=rows,
+            id_column=id_column,
+            answer_column=answer_column,
+            goal=goal,
+        )
+    except BatchNotFound:
+        if pipeline or prompt or not rows:
+            raise
+        message = f"The store has no batch {name!r}. To start it, pass PIPELINE or --prompt."
+        raise click.UsageError(message) from None
 
 
 @batch.command(epilog=_EXIT_CODES)
@@ -974,6 +988,7 @@ def _advice(status: BatchStatus, causes: Mapping[str, int]) -> Iterator[str]:
         yield f"To run them again: agentraft batch retry {name}{store}"
     if status.waiting > status.decided:
         yield f"To see the waiting rows: agentraft batch rows {name} --status waiting{store}"
+    if status.waiting > status.decided and status.outcomes["waiting_for_review"]:
         yield f"To decide them: agentraft review --batch {name}{store} (add --web for a browser)"
     if status.waiting and GONE in causes:
         yield (

@@ -6,6 +6,7 @@ import logging
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agentraft_ray._cli.cluster import use_local_ray
@@ -27,9 +28,23 @@ if TYPE_CHECKING:
     from agentraft_ray.client import Client
     from agentraft_ray.cluster import Cluster
 
-__all__ = ["as_ctrl_c", "check_recorded_pipeline", "cluster_of", "in_process", "resolve_pipeline"]
+__all__ = [
+    "as_ctrl_c",
+    "check_recorded_pipeline",
+    "cluster_of",
+    "in_process",
+    "names_input",
+    "resolve_pipeline",
+]
 
 _log = logging.getLogger("agentraft_ray")
+
+
+def names_input(argument: str) -> bool:
+    """Return whether an argument that may be a pipeline is a URL, a glob or an existing path."""
+    if argument in load_settings(ServeSettings).pipelines:
+        return False
+    return "://" in argument or "*" in argument or Path(argument).exists()
 
 
 def resolve_pipeline(

@@ -144,6 +144,7 @@ class BatchDriver:
         self._head = head
         self._on_head = on_head
         self._shortage = ""
+        self._outage = ""
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._version = version
         self._generations = Generations(coordinator, table, version, self._budget)
@@ -731,7 +732,7 @@ class BatchDriver:
                 self._on_head(self._head)
 
     async def _watch_resources(self) -> None:
-        """While no row ends, record the resource for which the rows are waiting."""
+        """While no row ends, record the resource or service for which the rows are waiting."""
         while True:
             ended = self._head.ended
             await asyncio.sleep(_SHORTAGE_S)
@@ -739,14 +740,31 @@ class BatchDriver:
             shortage = self._table.sealer.shortage
             if is_stalled and not shortage:
                 shortage = await self._coordinator.connection.shortage()
-            if shortage != self._shortage:
+            outage = ""
+            if is_stalled and self._concurrency.bottleneck == "overload":
+                outage = await self._describe_outage()
+            if (shortage, outage) != (self._shortage, self._outage):
                 self._shortage = shortage
+                self._outage = outage
                 self._head = await self._table.change_head(self._note_pace)
 
     def _note_pace(self, head: Head) -> None:
         rule = self._concurrency
         bottleneck = "resources" if self._shortage else rule.bottleneck
-        head.pace = (rule.limit, bottleneck, self._shortage)
+        head.pace = (rule.limit, bottleneck, self._shortage or self._outage)
+
+    async def _describe_outage(self) -> str:
+        """Name a run that waits for a service, or return "". Its error may quote the row."""
+        parked, _ = await self._parked()
+        if not parked:
+            return ""
+        for wait in await self._waits_of(parked[0]):
+            if wait.kind in ("outage", "verifier"):
+                return (
+                    f"Rows are waiting for an unavailable service in step {wait.step!r}. To see "
+                    f"the error: agentraft show {self._table.run_id(parked[0].entry)}"
+                )
+        return ""
 
     async def _parked(self) -> tuple[list[_Work], bool]:
         """Return the rows marked as running whose runs are in fact waiting.

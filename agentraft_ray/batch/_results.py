@@ -124,7 +124,7 @@ class BatchStatus:
             remain. Otherwise "finished", even if rows have failed.
         pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
             continue until an error, such as an invalid API key, is fixed.
-        reason: Why the batch is paused, interrupted or waiting for a node, or "".
+        reason: Why the batch is paused, interrupted, or waiting for a node or a service, or "".
         redacted_reason: The reason without the last failure, which may quote a row.
         warnings: Findings that do not stop the batch, such as the drift of a first stage.
         jobs: The providers' jobs that the batch has not finished collecting, oldest first.

@@ -9,7 +9,7 @@ import httpx
 import openai
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, Verifier
+from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, Verifier, llm
 from agentraft_ray._serving.settings import not_ready
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -75,6 +75,32 @@ async def test_start_of_a_verifier_is_no_overload(failure: VerifierFault, bottle
 
     status = await status_at_last_row(lambda _: asyncio.sleep(0), 8, Judge(), max_concurrency=2)
     assert status.bottleneck == bottleneck
+
+
+@pytest.mark.parametrize("code", [429, 503])
+async def test_stalled_batch_names_a_run_that_waits_for_its_service(
+    code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._driver._SHORTAGE_S", 0.05)
+    replies = iter([Reply(text="The row is done.")])
+    refusal = Reply(status=code, message="private", headers={"retry-after": "300"})
+    seen: list[Any] = []
+    async with ModelServer(lambda _: next(replies, refusal)) as server:
+        ask = llm("Sort {n}", model="openai:m", base_url=server.base_url("openai"))
+        async with wrapped(Pipeline([Step("sort", ask)])) as coordinator:
+            batch = coordinator.batch([{"n": 0}, {"n": 1}], name="b", max_concurrency=1).aio
+            running = asyncio.create_task(batch.run(progress=seen.append))
+            try:
+                await until(lambda: seen and seen[-1].reason)
+                status = await batch.status()
+            finally:
+                await batch.pause()
+                await running
+            [row] = await batch.rows(cause="outage:sort")
+    assert (status.state, status.bottleneck) == ("running", "overload")
+    assert "unavailable service in step 'sort'" in status.reason
+    assert f"agentraft show {row.run_id}" in status.reason
+    assert "private" not in status.redacted_reason
 
 
 async def test_effect_keeps_the_initial_limit() -> None:

@@ -67,6 +67,43 @@ def run_command(
 
 
 @pytest.mark.slow
+def test_batch_continues_with_only_its_name_and_input(
+    agentraft: Agentraft, project: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    limits = ("--concurrency", "1", "--budget", "usd=0.015")
+    agentraft(*run_command(project, "rest", 6), *limits, code=4)
+    again = ("batch", "run", "--name", "rest", "--budget", "usd=1")
+    stopped = agentraft(*again, code=5)
+    assert "Run it again with its input" in stopped.err + caplog.text
+    status = agentraft(*again, "rest.csv", "--json").document
+    assert (status["succeeded"], status["cost"]["tokens"]) == (6, 600)
+    assert "PIPELINE must be" in agentraft(*again, "mistyped", code=2).err
+    unknown = agentraft("batch", "run", "--name", "unknown", "rest.csv", code=2)
+    assert "To start it, pass PIPELINE or --prompt" in unknown.err
+
+
+@pytest.mark.slow
+def test_rows_that_wait_for_a_service_are_not_sent_to_review(
+    agentraft: Agentraft, project: Path
+) -> None:
+    (project / "keyless.py").write_text(
+        "import httpx, openai\n"
+        "from agentraft_ray import Step\n"
+        "def request():\n"
+        "    sent = httpx.Request('POST', 'https://api.openai.com/v1/chat/completions')\n"
+        "    reply = httpx.Response(401, request=sent)\n"
+        "    raise openai.AuthenticationError('Incorrect API key', response=reply, body=None)\n"
+        "step = Step('ask', lambda ctx: ctx.call(request))\n"
+    )
+    blocked = agentraft(*run_command(project, "keyless", 2, "keyless:step"), code=None)
+    assert "outage:ask" in blocked.out
+    assert "--status waiting" in blocked.err
+    assert "agentraft review" not in blocked.err
+    gated = agentraft(*run_command(project, "gate", 1, "more:gated"), code=3)
+    assert "agentraft review --batch gate" in gated.err
+
+
+@pytest.mark.slow
 def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
     outcome = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)

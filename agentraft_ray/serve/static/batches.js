@@ -191,7 +191,7 @@ class BatchPage {
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
       !EXPERIMENT.test(batch.name) && [
-        batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
+        batch.waiting > batch.decided && batch.outcomes.waiting_for_review > 0 && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
         batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
         batch.done + batch.waiting > 0 && h("a", { href: `#/compare/${batch.name}`, id: "compare" }, "Compare versions"),
       ],
@@ -202,7 +202,7 @@ class BatchPage {
         h("button", { type: "button", id, onclick: () => download(`${this.path}/export?format=${format}`, `${batch.name}.${format}`).catch((error) => toast(error.message, "bad")) }, label))), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
-      batch.bottleneck === "resources" && h("p", { class: "notice", role: "status" }, batch.reason),
+      batch.state === "running" && batch.reason !== "" && h("p", { class: "notice", role: "status" }, batch.reason),
       batch.jobs.map((job) => h("p", { class: "notice job", role: "status" }, `Job ${job.id ?? "without an id"} of ${job.model} is ${job.state}: ${count(job.rows, "row")}, submitted ${duration(job.age_s)} ago.`)),
       batch.warnings.map((warning) => h("p", { class: "notice warning", role: "status" }, warning)),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", batch.pause_kind === "manual" ? " " : h("br"),
