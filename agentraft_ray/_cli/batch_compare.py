@@ -37,7 +37,7 @@ __all__ = ["EXIT_CODES", "ComparisonReport", "compare_command", "report_options"
 EXIT_CODES = """\b
 Exit codes:
   0    the rows were compared, and any --max-loss is excluded
-  1    the interval does not exclude --max-loss
+  1    the interval does not exclude --max-loss, or the command has failed
   2    invalid arguments or configuration
   4    the experiment is paused, for example by its budget
 """
