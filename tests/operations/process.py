@@ -55,8 +55,8 @@ class Process:
             await self.lose_leases()
 
     async def lose_leases(self) -> None:
-        for owner in self._owners:
-            await self._shared.release_lease(owner)
+        while self._owners:  # A stalled process can still take a lease meanwhile.
+            await self._shared.release_lease(self._owners.pop())
 
     def _check_alive(self) -> None:
         if not self.is_alive:
