@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import duckdb
 import pyarrow.parquet as pq
 import pytest
 import redis
@@ -223,7 +222,7 @@ async def test_other_rows_stay_and_follow_later(
     assert not on_server(server)
     files = open_dataset(tmp_path / "archive")  # noqa: F841 - the query reads it
     query = "SELECT count(*), count(DISTINCT run_id) FROM files WHERE parent IS NULL"
-    assert duckdb.sql(query).fetchall() == [(ROWS, ROWS)]
+    assert pytest.importorskip("duckdb").sql(query).fetchall() == [(ROWS, ROWS)]
 
 
 @pytest.mark.usefixtures("forced")
