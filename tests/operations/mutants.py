@@ -33,7 +33,7 @@ from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log import inherited_decisions, lineage, reopening, traces
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
-from agentraft_ray.checkpoint.redis import _store
+from agentraft_ray.checkpoint.redis import _group_commit, _server_calls
 from agentraft_ray.client._erasure import eraser, scope
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
@@ -368,8 +368,8 @@ def uses_own_settings(_: Any) -> Any:
     return of
 
 
-def omits_the_row(admit_item: Any) -> Any:
-    return lambda new, nonce, default, _row_key, file: admit_item(new, nonce, default, "", file)
+def admits_sealed_rows(script: str) -> str:
+    return script.replace("return {'sealed'}", "")
 
 
 MONTH = call("prune_or_wait_a_month")
@@ -463,7 +463,10 @@ BUGS |= {
     ),
     "admission_ignores_sealed_rows": Mutant(
         "twice",
-        planted((_store, "admit_item", omits_the_row)),
+        planted(
+            (_group_commit, "TRANSITION", admits_sealed_rows),
+            (_server_calls, "TRANSITION", admits_sealed_rows),
+        ),
         chain(call("start", Release()), call("stall_driver")),
         "batches",
         "sealed",
