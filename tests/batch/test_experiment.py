@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import random
 import signal
 import subprocess
 import sys
@@ -209,7 +210,11 @@ async def test_tool_that_the_batch_has_called_is_rejected_before_any_row_runs() 
 
 
 @pytest.mark.slow
-async def test_sample_starts_with_the_audit_and_grows_without_paying_twice() -> None:
+async def test_sample_starts_with_the_audit_and_grows_without_paying_twice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # If the failed row were drawn first, its missing label would leave no labelled prefix.
+    monkeypatch.setattr(random, "SystemRandom", lambda: random.Random(0))
     desk = Desk(40)
     await desk.run(old := desk.version("a", wrong=range(38), fails={39}))
     await enter_teams(Audit(old, "week"), size=10)
