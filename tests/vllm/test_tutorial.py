@@ -36,11 +36,10 @@ ON_CLUSTER = {
 
 
 def blocks_with(changes: dict[str, str]) -> list[Block]:
-    """Return the blocks that this file runs, with some text replaced."""
+    """Return the page's blocks with some text replaced. Those of other tests stay skipped."""
     blocks = [
-        replace(block, skip_reason="")
+        replace(block, skip_reason="") if Path(__file__).name in block.skip_reason else block
         for block in blocks_of(PAGE)
-        if not block.skip_reason or Path(__file__).name in block.skip_reason
     ]
     for old, new in changes.items():
         blocks = [replace(block, code=block.code.replace(old, new)) for block in blocks]
