@@ -754,7 +754,10 @@ class BatchDriver:
         head.pace = (rule.limit, bottleneck, self._shortage or self._outage)
 
     async def _describe_outage(self) -> str:
-        """Name a run that waits for a service, or return "". Its error may quote the row."""
+        """Describe a run that waits for a service, or return "" if there is none.
+
+        The error is omitted, because it may quote the row.
+        """
         parked, _ = await self._parked()
         if not parked:
             return ""

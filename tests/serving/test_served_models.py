@@ -202,7 +202,7 @@ def test_missing_folder_is_not_replaced_by_the_model_of_the_hub(
             verifier(Path("./owner/name"))
     with pytest.raises(InvalidConfig, match="must be a folder on this machine") as raised:
         VLLMVerifier("./owner/name")
-    assert f"There is no folder {tmp_path / 'owner' / 'name'}." in str(raised.value)
+    assert f"The directory {tmp_path / 'owner' / 'name'} does not exist." in str(raised.value)
 
     (tmp_path / "owner").mkdir()
     for opener in (VLLMVerifier, remote, lambda name: llm("{text}", model=f"vllm:{name}")):

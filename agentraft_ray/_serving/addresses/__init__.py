@@ -68,8 +68,9 @@ def resolve(address: str | os.PathLike[str], revision: str = "") -> ModelVersion
     if not path.is_dir():
         raise InvalidConfig(
             "model must be a folder on this machine, a Hugging Face id (owner/name) or the URL of "
-            f"an object store, got {text}. There is no folder {path.absolute()}. If the nodes of "
-            "a cluster share no disk, copy the folder to an address such as s3://BUCKET/PREFIX."
+            f"an object store, got {text}. The directory {path.absolute()} does not exist. If the "
+            "nodes of a cluster share no disk, copy the folder to an address such as "
+            "s3://BUCKET/PREFIX."
         )
     return FolderVersion(path.resolve())
 

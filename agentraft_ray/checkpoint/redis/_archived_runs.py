@@ -68,7 +68,7 @@ class ArchiveSettings:
 
     @property
     def is_automatic(self) -> bool:
-        """Whether finished runs are archived in the background."""
+        """True if finished runs are archived automatically."""
         return self.is_written and (self.is_named or self.retention_s >= _MIN_RETENTION_S)
 
 
