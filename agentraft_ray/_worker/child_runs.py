@@ -27,6 +27,7 @@ from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
 from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
 from agentraft_ray.checkpoint._log.kept_children import is_kept
 from agentraft_ray.checkpoint._log.lineage import allow_effects
+from agentraft_ray.checkpoint._log.notices import Notice, Notices
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.errors import AgentRaftError, RunNotFound
@@ -153,6 +154,8 @@ _Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[
 
 
 class _Connection(Protocol):
+    notices: Notices
+
     async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
 
 
@@ -260,9 +263,12 @@ class ChildRuns:
                 await coordinator.cancel(revision.origin, by_parent=True)
             return await call(self._fork(logs, coordinator.compiled, child, revision))
 
-    async def run(self, child: ChildRequest, mode: ChildMode) -> RunResult:
+    async def run(
+        self, child: ChildRequest, mode: ChildMode, *, on_overload: Callable[[], None]
+    ) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
+        In a batch, `on_overload` is called when a call of the child was refused or has timed out.
         If this call is cancelled, the child continues. See `stop_children`.
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
@@ -275,13 +281,13 @@ class ChildRuns:
                         coordinator.client.logs, child.run_id, child.task.parent, child.position
                     )
                 )
-            result = await self._follow(wrapped, child, mode)
+            result = await self._follow(wrapped, child, mode, on_overload)
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, child.run_id, child.task.parent)
             ):
                 # Check the child again. A decision that arrived before this parent was registered
                 # did not wake the parent.
-                return await self._follow(wrapped, child, "resume")
+                return await self._follow(wrapped, child, "resume", on_overload)
             return result
 
     async def result(self, run_id: str) -> RunResult:
@@ -301,7 +307,17 @@ class ChildRuns:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(work(coordinator.client.logs))
 
-    async def _follow(self, wrapped: _Wrapped, child: ChildRequest, mode: ChildMode) -> RunResult:
+    async def _follow(
+        self,
+        wrapped: _Wrapped,
+        child: ChildRequest,
+        mode: ChildMode,
+        on_overload: Callable[[], None],
+    ) -> RunResult:
+        def on_notice(_: str, notice: Notice) -> None:
+            if notice == "overload":
+                on_overload()
+
         run_id = child.run_id
         coordinator = wrapped.coordinator.result()
         work = self._running.get(run_id)
@@ -309,7 +325,7 @@ class ChildRuns:
             work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, child, mode))
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
-        with waits_for_run():
+        with waits_for_run(), coordinator.connection.notices.listening(on_notice, run_id):
             return await asyncio.shield(work)
 
     async def close(self) -> None:

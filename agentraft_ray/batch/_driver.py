@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.window import RunWait, undecided
 from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.garbage import collecting_rarely
@@ -759,14 +760,20 @@ class BatchDriver:
         The error is omitted, because it may quote the row.
         """
         parked, _ = await self._parked()
-        if not parked:
-            return ""
-        for wait in await self._waits_of(parked[0]):
-            if wait.kind in ("outage", "verifier"):
-                return (
-                    f"Rows are waiting for an unavailable service in step {wait.step!r}. To see "
-                    f"the error: agentraft show {self._table.run_id(parked[0].entry)}"
-                )
+        # The parent of a child run that waits for a service is still running.
+        works = parked or list(self._executing.values())
+        pending = [self._table.run_id(work.entry) for work in works[:1]]
+        while pending:
+            state = await self._state_of(pending.pop())
+            if state is None:
+                continue
+            for wait in state.parked or ():
+                if wait.kind in ("outage", "verifier"):
+                    return (
+                        f"Rows are waiting for an unavailable service in step {wait.step!r}. To "
+                        f"see the error: agentraft show {state.run_id}"
+                    )
+            pending += state.children
         return ""
 
     async def _parked(self) -> tuple[list[_Work], bool]:
@@ -787,11 +794,17 @@ class BatchDriver:
         ]
         return parked, len(parked) == len(works)
 
-    async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
+    async def _state_of(self, run_id: str) -> RunState | None:
         # The task that follows the row reports these errors.
         with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
-            return (await self._client.logs.fold(self._table.run_id(work.entry))).parked or ()
-        return ()
+            return await self._client.logs.fold(run_id)
+        return None
+
+    async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
+        state = await self._state_of(self._table.run_id(work.entry))
+        if state is None:
+            return ()
+        return state.parked or ()
 
     async def _release_parked(self) -> None:
         """Stop following the waiting runs, so that `run` can return when the batch is paused."""

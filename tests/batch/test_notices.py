@@ -36,8 +36,21 @@ async def status_at_last_row(work: Any, rows: int, verifier: Any = None, **setti
     return seen[0]
 
 
+def in_children(agent: Any, depth: int) -> Any:
+    """Return an agent that runs `agent` in a child run that is nested `depth` runs deep."""
+    if not depth:
+        return agent
+    child = Step(f"child{depth}", in_children(agent, depth - 1))
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(child, dict(ctx.task.inputs))
+
+    return parent
+
+
+@pytest.mark.parametrize("depth", [0, 1, 2])
 @pytest.mark.parametrize("retried_by", ["sdk", "call", "step"])
-async def test_refusal_lowers_the_limit(retried_by: str) -> None:
+async def test_refusal_lowers_the_limit(retried_by: str, depth: int) -> None:
     replies = iter([Reply(status=429, headers={"retry-after-ms": "1"})])
     async with (
         ModelServer(lambda _: next(replies, Reply(text="Done."))) as server,
@@ -49,13 +62,14 @@ async def test_refusal_lowers_the_limit(retried_by: str) -> None:
         async def post() -> None:
             (await http.post("/chat/completions", json=body)).raise_for_status()
 
-        async def work(ctx: StepContext) -> None:
+        async def work(ctx: StepContext) -> str:
             if retried_by == "sdk":
                 await sdk.chat.completions.create(**body)
             else:
                 await (ctx.call(post, name="post") if retried_by == "call" else post())
+            return "The call is done."
 
-        status = await status_at_last_row(work, 8, max_concurrency=2)
+        status = await status_at_last_row(in_children(work, depth), 8, max_concurrency=2)
     assert (status.concurrency, status.bottleneck) == (1, "overload")
 
 
@@ -100,6 +114,32 @@ async def test_stalled_batch_names_a_run_that_waits_for_its_service(
     assert (status.state, status.bottleneck) == ("running", "overload")
     assert "unavailable service in step 'sort'" in status.reason
     assert f"agentraft show {row.run_id}" in status.reason
+    assert "private" not in status.redacted_reason
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_stalled_batch_names_a_child_that_waits_for_its_service(
+    depth: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._driver._SHORTAGE_S", 0.05)
+    replies = iter([Reply(text="The row is done.")])
+    refusal = Reply(status=429, message="private", headers={"retry-after": "300"})
+    seen: list[Any] = []
+    async with ModelServer(lambda _: next(replies, refusal)) as server:
+        ask = llm("Sort {n}", model="openai:m", base_url=server.base_url("openai"))
+        async with wrapped(Pipeline([Step("sort", in_children(ask, depth))])) as coordinator:
+            batch = coordinator.batch([{"n": 0}, {"n": 1}], name="b", max_concurrency=1).aio
+            running = asyncio.create_task(batch.run(progress=seen.append))
+            try:
+                await until(lambda: seen and seen[-1].reason)
+                status = await batch.status()
+                child = await coordinator.client.result(status.reason.split()[-1])
+            finally:
+                running.cancel()
+                await asyncio.wait([running])
+    assert (status.state, status.bottleneck) == ("running", "overload")
+    assert "unavailable service in step 'child1'" in status.reason
+    assert [(wait.kind, wait.step) for wait in child.waits] == [("outage", "child1")]
     assert "private" not in status.redacted_reason
 
 

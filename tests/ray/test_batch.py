@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pyarrow as pa
 import pytest
 import ray.data
 
 from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray.batch import BatchStatus
 from agentraft_ray.cluster import Cluster
 
 # Ray Data warns about its own defaults.
@@ -108,6 +111,37 @@ def test_budget_stops_a_running_row_until_it_is_raised(cluster: Cluster) -> None
     for tokens, expected in [(1_000, ("paused", 0, 1_000)), (5_600, ("finished", 4, 5_600))]:
         status = coordinator.batch(rows, name=name, budget=Budget(tokens=tokens)).run()
         assert (status.state, status.succeeded, status.cost.tokens) == expected
+
+
+def test_refusal_in_a_child_lowers_the_limit(cluster: Cluster, tmp_path: Path) -> None:
+    refused = tmp_path / "refused"
+    observed = tmp_path / "observed"
+    seen: list[BatchStatus] = []
+
+    def ask(ctx: StepContext) -> str:
+        if not refused.exists():
+            refused.touch()
+            request = httpx.Request("POST", "http://models.example")
+            httpx.Response(429, request=request).raise_for_status()
+        return "The call is done."
+
+    child = Step("ask", ask)
+
+    async def parent(ctx: StepContext) -> str:
+        while ctx.task.inputs["id"] == 5 and not observed.exists():
+            await asyncio.sleep(0.05)
+        return await ctx.run(child, {})
+
+    def observe(status: BatchStatus) -> None:
+        if status.done == 5:
+            seen.append(status)
+            observed.touch()
+
+    coordinator = wrap(Step("parent", parent), cluster=cluster)
+    rows = [{"id": number} for number in range(6)]
+    batch = coordinator.batch(rows, name=uuid.uuid4().hex, goal="Ask", max_concurrency=2)
+    assert batch.run(progress=observe).succeeded == 6
+    assert (seen[0].concurrency, seen[0].bottleneck) == (1, "overload")
 
 
 def test_batch_accepts_dataset_with_mixed_block_types(cluster: Cluster) -> None:

@@ -479,7 +479,9 @@ class ChildCall(StepCall):
         execution = self.execution
         for _ in range(_MAX_REVIVALS):
             with self._as_parent():
-                result = await execution.recorder.children.run(request, mode)
+                result = await execution.recorder.children.run(
+                    request, mode, on_overload=execution.note_overload
+                )
             if not result.error_fields.get("by_parent"):
                 break
             # If this step is stopped too, the request never returns.

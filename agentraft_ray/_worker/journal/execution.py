@@ -224,6 +224,7 @@ class Execution:
         self.is_interrupted = False
         self.clock_stopped = owner.clock_stopped
         self.step_name = owner.step_name
+        self.note_overload = owner.note_overload
         self._owner = owner
         self._began = time.perf_counter()
         self._entries, self._unordered = _plan_replay(replay.entries)
@@ -748,7 +749,7 @@ class Execution:
             )
             await self.wait_outside(scope, Pause(error, waited_s))
         if outage.kind in OVERLOADS:
-            self._owner.note_overload()
+            self.note_overload()
         if isinstance(error, KnownOutage):  # Every row of a batch waits for a model's start.
             warn_once("Steps are waiting, because %s", str(error))
         elif not waited_s:
