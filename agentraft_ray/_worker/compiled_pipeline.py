@@ -159,7 +159,13 @@ class CompiledPipeline:
     @property
     def child_settings(self) -> RunSettings:
         """The settings that child runs inherit."""
-        return RunSettings(limits=self.limits, prices=self.prices, rate_limits=self.rate_limits)
+        return RunSettings(
+            require_model=self.settings.require_model,
+            limits=self.limits,
+            outage_timeout_s=self.settings.outage_timeout_s,
+            prices=self.prices,
+            rate_limits=self.rate_limits,
+        )
 
     def limit_scope(self, permits: Permits, *, is_batch: bool) -> LimitScope | None:
         """Return the rate limits and limiter for a run's steps and verifiers, or None."""

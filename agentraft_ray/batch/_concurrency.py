@@ -131,6 +131,10 @@ class AdaptiveConcurrency:
             current.is_overloaded = True
             self._slow_down("overload")
 
+    def was_refused(self, row: int) -> bool:
+        """Return True if a row is in progress, and `refuse` has been called for it."""
+        return row in self._ever_refused
+
     def end(self, row: int, now: float) -> None:
         """Note that a row has ended or waits for a human."""
         if row not in self._running:

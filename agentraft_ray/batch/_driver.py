@@ -48,6 +48,7 @@ from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._row_task import RowTask
 from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.statuses import Bottleneck
 from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
     BatchTable,
@@ -81,6 +82,7 @@ _TICK_S = 0.5
 # only the coordinators of a cluster have other writes pending.
 _PROBE_S = 30.0
 _SHORTAGE_S = 2.0
+_MAX_INSPECTED_ROWS = 8  # A stalled driver reads the logs of this many rows to name an outage.
 _ADMISSION_POLL_S = 0.1
 # A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3
@@ -741,28 +743,34 @@ class BatchDriver:
             shortage = self._table.sealer.shortage
             if is_stalled and not shortage:
                 shortage = await self._coordinator.connection.shortage()
-            outage = ""
-            if is_stalled and self._concurrency.bottleneck == "overload":
-                outage = await self._describe_outage()
-            if (shortage, outage) != (self._shortage, self._outage):
-                self._shortage = shortage
-                self._outage = outage
+            is_overloaded = is_stalled and self._concurrency.bottleneck == "overload"
+            outage = await self._describe_outage() if is_overloaded else ""
+            has_changed = (shortage, outage) != (self._shortage, self._outage)
+            self._shortage = shortage
+            self._outage = outage
+            # Otherwise the pace is only stored when a row starts.
+            if has_changed or (is_overloaded and self._head.pace != self._pace()):
                 self._head = await self._table.change_head(self._note_pace)
 
-    def _note_pace(self, head: Head) -> None:
+    def _pace(self) -> tuple[int, Bottleneck, str]:
         rule = self._concurrency
         bottleneck = "resources" if self._shortage else rule.bottleneck
-        head.pace = (rule.limit, bottleneck, self._shortage or self._outage)
+        return (rule.limit, bottleneck, self._shortage or self._outage)
+
+    def _note_pace(self, head: Head) -> None:
+        head.pace = self._pace()
 
     async def _describe_outage(self) -> str:
         """Describe a run that waits for a service, or return "" if there is none.
 
         The error is omitted, because it may quote the row.
         """
-        parked, _ = await self._parked()
-        # The parent of a child run that waits for a service is still running.
-        works = parked or list(self._executing.values())
-        pending = [self._table.run_id(work.entry) for work in works[:1]]
+        refused = [
+            run_id
+            for run_id, work in self._executing.items()
+            if self._concurrency.was_refused(work.entry.position)
+        ]
+        pending = refused[:_MAX_INSPECTED_ROWS]
         while pending:
             state = await self._state_of(pending.pop())
             if state is None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import httpx
@@ -117,30 +119,58 @@ async def test_stalled_batch_names_a_run_that_waits_for_its_service(
     assert "private" not in status.redacted_reason
 
 
+@asynccontextmanager
+async def stalled(
+    refusal: Reply, depth: int, has_news: Any, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[Any, Any]]:
+    """Yield a batch's client, and its status while a slow row runs beside a refused row."""
+    monkeypatch.setattr("agentraft_ray.batch._driver._SHORTAGE_S", 0.05)
+    replies = iter([Reply(text="The row is done.")])
+    seen: list[Any] = []
+    async with ModelServer(lambda _: next(replies, refusal)) as server:
+        ask = in_children(
+            llm("Sort {n}", model="openai:m", base_url=server.base_url("openai")), depth
+        )
+
+        async def sort(ctx: StepContext) -> Any:
+            if ctx.task.inputs["n"] == 1:
+                await asyncio.Event().wait()
+            return await ask(ctx)
+
+        async with wrapped(Pipeline([Step("sort", sort)])) as coordinator:
+            rows = [{"n": n} for n in range(3)]
+            batch = coordinator.batch(rows, name="b", goal="Sort", max_concurrency=2).aio
+            running = asyncio.create_task(batch.run(progress=seen.append))
+            try:
+                await until(lambda: seen and has_news(seen[-1]))
+                yield coordinator.client, await batch.status()
+            finally:
+                running.cancel()
+                await asyncio.wait([running])
+
+
 @pytest.mark.parametrize("depth", [1, 2])
 async def test_stalled_batch_names_a_child_that_waits_for_its_service(
     depth: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._driver._SHORTAGE_S", 0.05)
-    replies = iter([Reply(text="The row is done.")])
     refusal = Reply(status=429, message="private", headers={"retry-after": "300"})
-    seen: list[Any] = []
-    async with ModelServer(lambda _: next(replies, refusal)) as server:
-        ask = llm("Sort {n}", model="openai:m", base_url=server.base_url("openai"))
-        async with wrapped(Pipeline([Step("sort", in_children(ask, depth))])) as coordinator:
-            batch = coordinator.batch([{"n": 0}, {"n": 1}], name="b", max_concurrency=1).aio
-            running = asyncio.create_task(batch.run(progress=seen.append))
-            try:
-                await until(lambda: seen and seen[-1].reason)
-                status = await batch.status()
-                child = await coordinator.client.result(status.reason.split()[-1])
-            finally:
-                running.cancel()
-                await asyncio.wait([running])
+    async with stalled(refusal, depth, lambda it: it.reason, monkeypatch) as (client, status):
+        child = await client.result(status.reason.split()[-1])
     assert (status.state, status.bottleneck) == ("running", "overload")
     assert "unavailable service in step 'child1'" in status.reason
     assert [(wait.kind, wait.step) for wait in child.waits] == [("outage", "child1")]
     assert "private" not in status.redacted_reason
+
+
+async def test_stalled_batch_shows_its_overload_before_a_run_is_suspended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def is_overloaded(status: Any) -> bool:
+        return bool(status.bottleneck == "overload")
+
+    refusal = Reply(status=429, headers={"retry-after": "25"})
+    async with stalled(refusal, 1, is_overloaded, monkeypatch) as (_, status):
+        assert (status.concurrency, status.reason) == (1, "")
 
 
 async def test_effect_keeps_the_initial_limit() -> None:

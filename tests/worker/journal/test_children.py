@@ -8,12 +8,14 @@ import re
 import weakref
 from typing import Any
 
+import httpx
 import pytest
 
 from agentraft_ray import (
     AgentRaftError,
     Budget,
     Coordinator,
+    Criticality,
     InMemoryCheckpointStore,
     Pipeline,
     RulesVerifier,
@@ -507,3 +509,32 @@ async def test_retried_child_may_spend_the_rest_of_a_budget_in_dollars() -> None
         await coordinator.run(TASK, budget=Budget(usd=1.0))
         result = await coordinator.retry(TASK.id)
     assert (result.output, result.cost.usd) == ("found", pytest.approx(0.7)), result.error
+
+
+async def test_child_gives_up_an_outage_after_the_timeout_of_its_parent() -> None:
+    requests = []
+
+    def unavailable(ctx: StepContext) -> str:
+        requests.append(httpx.Request("POST", "http://models.example"))
+        httpx.Response(429, request=requests[-1]).raise_for_status()
+        return "The call is done."
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(Step("ask", unavailable), {})
+
+    async with coordinator_for(parent, outage_timeout_s=0) as coordinator:
+        result = await coordinator.run(TASK)
+    assert [wait.summary for wait in result.waits] == ["outage:parent/ask"]
+    assert len(requests) == 1
+
+
+async def test_child_requires_a_model_if_its_parent_does() -> None:
+    child = Step("approve", lambda ctx: "The loan is approved.", criticality=Criticality.HIGH)
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(child, {})
+
+    async with coordinator_for(parent, require_model=True) as coordinator:
+        result = await coordinator.run(TASK)
+    assert result.status == "failed"
+    assert "InvalidConfig: HIGH steps (approve) are verified only by rules" in str(result.error)
