@@ -47,6 +47,8 @@ class TracedCall:
         started_at: The start, in seconds since the Unix epoch, or 0 if it is not known.
         seconds: The duration.
         cost: The tokens and money that the call used.
+        system_id: For an agent's model call, an id that it shares with the calls that have the same
+            system prompts, or "" if it is not known.
     """
 
     kind: TraceKind
@@ -61,6 +63,7 @@ class TracedCall:
     started_at: float = 0.0
     seconds: float = 0.0
     cost: CostView = CostView()
+    system_id: str = ""
 
     @property
     def is_source(self) -> bool:
@@ -119,6 +122,7 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
     "started_at": (int, float),
     "seconds": (int, float),
     "cost": Mapping,
+    "system_id": str,
 }
 
 

@@ -21,6 +21,7 @@ from agentraft_ray._prompts.retries import (
     Resampling,
     correction,
     correction_by_reviewers,
+    find_noted_reply,
     resampling_for,
 )
 from agentraft_ray._prompts.row_text import needs_row, row_texts
@@ -217,7 +218,9 @@ def llm(
         read = partial(_data_in, form, filled + text, ctx)
         load_row = partial(row_texts, [filled, *unhinted], system, prompt)
         retry = await search.for_retry(ctx, declared, sent, text, read, load_row)
-        parts = _followed_by(unhinted, correction_by_reviewers(ctx) if retry else correction(ctx))
+        draft = await find_noted_reply(ctx, sent, text)
+        hint = correction_by_reviewers(ctx, draft) if retry else correction(ctx, draft)
+        parts = _followed_by(unhinted, hint)
         text = text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
         ask = _bound(sender.ask, parts, retry)

@@ -9,6 +9,7 @@ from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import target_of
 from agentraft_ray._protocol.hints import hint_for
 from agentraft_ray._protocol.history import StepHistory
+from agentraft_ray._protocol.journal import WHOLE_STEP
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
     ComputeKeys,
@@ -653,6 +654,13 @@ def fail_attempt(
     culprit: str = "",
 ) -> None:
     """Record an attempt that produced no output. The step is retried if it has retries left."""
+    journal = run.state.of(attempt.step).journal
+    has_model_failed = journal is not None and journal.has_model_failed
+    is_permanent = cause is FailureCause.NON_RETRYABLE and has_model_failed
+    if is_permanent and calls.find_draft(run.state, attempt.step):
+        # The quoted draft may have made the prompt too long, so the retry omits it.
+        final = False
+        causes = (*causes, WHOLE_STEP)
     # The cost of samples that still run is unknown.
     if attempt.spec.votes and attempt.calls and run.policies.budget is not None:
         run.record_late_costs(

@@ -52,6 +52,7 @@ class _Outcome(NamedTuple):
     is_pinned: bool
     is_cancelled: bool
     entry: TraceEntry | None
+    conversation: bytes  # The `CallDetails.conversation` of a call that has succeeded.
 
 
 class _EffectUse(NamedTuple):
@@ -76,6 +77,7 @@ class Journal:
         retried_at: The log position of the latest retry that may make different calls than the
             attempt before it, or -1.
         has_progressed: Whether a call has succeeded since that retry.
+        has_model_failed: Whether a model call has failed since that retry.
     """
 
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
@@ -86,6 +88,7 @@ class Journal:
     acknowledged: dict[bytes, CallStage] = field(default_factory=dict)
     retried_at: int = -1
     has_progressed: bool = False
+    has_model_failed: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.outcomes or self.effects or self.answers)
@@ -110,12 +113,18 @@ class Journal:
             self.effects[record.path] = _EffectUse(record.id, position)
             self.acknowledged.pop(record.id, None)
         if record.is_delivered:
+            has_succeeded = record.output is not None and record.error is None
+            conversation = b""
+            if record.details is not None and record.details.kind == "model":
+                self.has_model_failed |= record.error is not None
+                if has_succeeded:
+                    conversation = record.details.conversation
             self.outcomes.pop(record.path, None)
             self.outcomes[record.path] = _Outcome(
-                position, record.is_pinned, record.stage == "cancelled", entry
+                position, record.is_pinned, record.stage == "cancelled", entry, conversation
             )
             self.answers.pop(record.id, None)
-            self.has_progressed |= record.output is not None and record.error is None
+            self.has_progressed |= has_succeeded
 
     def _remove(self, effect_id: bytes) -> None:
         for path in [path for path, use in self.effects.items() if use.id == effect_id]:
@@ -132,6 +141,7 @@ class Journal:
             self.outcomes.pop(path, None)
         self.retried_at = position
         self.has_progressed = False
+        self.has_model_failed = False
 
     def rewind(self, position: int) -> None:
         """Discard the call outcomes after the last side effect, so that a retry repeats them.
@@ -151,6 +161,26 @@ class Journal:
         self.forget(later, position)
         self.answers = self.clarifications()
         self.answered = {}
+
+    def find_last_model_call(self) -> tuple[bytes, ...]:
+        """Return the paths of an agent's last model call and of all later calls.
+
+        The result is empty if a retry cannot continue from there: the agent had several
+        conversations, or its reply has led to an effect or to a human's answer.
+        """
+        replies = [it for it in self.outcomes.values() if it.conversation]
+        if len({it.conversation for it in replies}) != 1:
+            return ()
+        start = replies[-1].position
+        later = {path: it for path, it in self.outcomes.items() if it.position >= start}
+        enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
+        is_final = (
+            start < self.retried_at
+            or any(use.position > start for use in self.effects.values())
+            or any(position > start for _, position in self.answered.values())
+            or any(path in enclosing or it.is_pinned for path, it in later.items())
+        )
+        return () if is_final else tuple(later)
 
     def followed_by_effect(self, children: Container[bytes]) -> set[bytes]:
         """Return the ids that precede the step's last effect, which is none of its `children`."""

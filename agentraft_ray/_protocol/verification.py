@@ -13,7 +13,7 @@ from agentraft_ray._protocol.answers import MODEL_SEPARATOR
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray._protocol.history import MEMORY, REPEAT_NOTICE
+from agentraft_ray._protocol.history import MEMORY, REPEAT_NOTICE, STEP_VERIFIER
 from agentraft_ray._protocol.messages import (
     ComputeKeys,
     KeysReturned,
@@ -643,6 +643,8 @@ def reject(
         run.keep(attempt.payload)
     target = target_of(run.state, attempt.step, result)
     is_free = is_free or target.is_due or _is_free(run, attempt)
+    if target.step < 0 and _may_revise(run, attempt, result, is_free=is_free):
+        causes = _find_last_model_call(run, attempt)
     run.close(attempt, "released" if target.is_due else _outcome(run, attempt, result, is_free))
     run.persist(
         AttemptRejected(
@@ -662,6 +664,28 @@ def reject(
             skipped=result.skipped,
         )
     )
+
+
+def _may_revise(run: Run, attempt: Attempt, verdict: VerificationResult, *, is_free: bool) -> bool:
+    """Return True if the retry may repeat only an agent's last model call.
+
+    That call may be unable to repair the output, so a whole retry must remain after it.
+    """
+    state = run.state
+    return (
+        bool(verdict.hint)
+        and verdict.verifier != STEP_VERIFIER
+        and not attempt.spec.votes
+        and not state.history(attempt.step).has_revised
+        and not state.exhausted(attempt.step, further_rejections=1 if is_free else 2)
+    )
+
+
+def _find_last_model_call(run: Run, attempt: Attempt) -> tuple[bytes, ...]:
+    """Return the calls that such a retry repeats. A child run needs a whole retry for its hint."""
+    journal = run.state.of(attempt.step).journal
+    has_children = any(it.step == attempt.step for it in run.state.started_children.values())
+    return () if journal is None or has_children else journal.find_last_model_call()
 
 
 def _recheck_of(verdict: VerificationResult) -> Recheck:

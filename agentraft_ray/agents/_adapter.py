@@ -109,6 +109,7 @@ def step_function(
     # All agent steps share their code; see `ChildDefinitions`.
     vars(found)["defined_at"] = (module, line)
     vars(found)["is_output_typed"] = True
+    vars(found)["returns_reply"] = True
     vars(found)["declared_settings"] = settings
     vars(found)["undeclared_tools"] = frozenset(undeclared_tools)
     found.__module__ = module  # a cluster looks for the pipeline in the modules of its steps

@@ -18,7 +18,7 @@ from pydantic import PydanticUserError, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._prompts.inputs import with_loaded_files
-from agentraft_ray._prompts.retries import describe_rejection
+from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
@@ -220,11 +220,15 @@ class AgentRun:
         if feedback[0] < 0 and not (self.journal.replay.rejected_calls or self.ctx.task.parent):
             return prompt
         effects = await self.journal.host.run(self.journal.history.show_earlier(is_replayed=False))
-        hint = describe_rejection(feedback[1])
+        hint = describe_rejection(feedback[1], self.read_draft())
         hint = f"{describe_effects(effects)}\n\n{hint}" if effects else hint
         if isinstance(prompt, list) and prompt and isinstance(prompt[0], str):
             return [f"{prompt[0]}\n\n{hint}", *prompt[1:]]
         return f"{prompt}\n\n{hint}" if isinstance(prompt, str) else prompt
+
+    def read_draft(self) -> str | None:
+        """Return the output that a reviewer's note is about, if the run lacks the reply itself."""
+        return read_noted_output(self.ctx)
 
     # --- tool calls ---
 

@@ -188,7 +188,8 @@ def wrap(
         require_model: Whether to raise an error instead of a warning if only rules would verify a
             HIGH step.
         keep_rejected: Whether to store rejected outputs for as long as their run, for
-            ``agentraft verifier train``. Otherwise the log holds only their digests.
+            ``agentraft verifier train``. Otherwise the log holds only their digests. The recorded
+            replies of models are stored in either case, and often equal those outputs.
         on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
             verifiers abstain or a step repeats a rejected output. Approving the output later
             resumes the run in both cases.

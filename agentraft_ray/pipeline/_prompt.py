@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import TypedFunction
@@ -104,6 +104,7 @@ class Prompt(TypedFunction):
     pilot_settings: Callable[[str | None], Mapping[str, object]] = field(repr=False)
     id: str = field(repr=False)  # A digest of the template and the system prompt.
     request_maker: object = field(repr=False)  # A `RequestMaker`, which is in a higher layer.
+    returns_reply: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         # Decorators and the fingerprints of child runs read these names.

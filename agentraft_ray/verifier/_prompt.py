@@ -2,6 +2,8 @@
 
 If you change the prompt, the context or `Fence`, change PROMPT_VERSION, which is logged with every
 verdict. If the change reaches self-hosted judges, also change the versions in `vllm/_prompts.py`.
+A version is part of a judge's identity, so a new one makes the rows of open batches stale. A change
+that leaves the prompts of ordinary steps as they are therefore keeps the version.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.untrusted_text import Fence, marked, visible
-from agentraft_ray._values.content import leaves, render, texts_in
+from agentraft_ray._values.content import leaves, render, structured, texts_in
 from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER
@@ -25,7 +27,7 @@ from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._files import binary_files
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
-from agentraft_ray.verifier._trace_sources import messages_of, sources_in
+from agentraft_ray.verifier._trace_sources import messages_of, sources_in, without_draft
 from agentraft_ray.verifier._trace_text import TraceText, trace_text
 
 __all__ = [
@@ -55,6 +57,8 @@ _REPEATED = "[an input or earlier output, shown above]"
 _REPEATED_SYSTEM = "[shown above]"
 _REPEATED_TEMPLATE = "[text of the template, shown above]"
 _SYSTEM_TITLE = "SYSTEM PROMPT THAT THE STEP MUST FOLLOW"
+_OTHER_SYSTEM_TITLE = "SYSTEM PROMPT OF ANOTHER CONVERSATION (context, not a rule for the output)"
+_WORD = re.compile(r"\w+")
 _TOP_LEVEL_KEY = re.compile(r'(?=\n ")')  # in the JSON of `render`
 
 MAX_CONTEXT_CHARS = 24_000
@@ -132,6 +136,7 @@ class PromptContext:
 
     `left_out` describes the omitted parts, and is "" if nothing was omitted. `declared` has the
     titles and texts of the author's unfilled prompts, if they precede the rest of the context.
+    `other_system_prompts` belong to conversations that did not produce the output.
     """
 
     step_goal: str
@@ -143,6 +148,7 @@ class PromptContext:
     system_prompts: tuple[str, ...] = ()
     rubric_values: tuple[tuple[str, str], ...] = ()
     declared: tuple[tuple[str, str], ...] = ()
+    other_system_prompts: tuple[str, ...] = ()
 
 
 class SourceText(NamedTuple):
@@ -211,6 +217,8 @@ class JudgeSources:
             sent = []  # They stay among the calls, where they can be cut.
         systems = [*dict.fromkeys(declared), *sent]
         max_chars = max_chars - _size([sent])
+        other_systems = _find_other_system_prompts(calls, request.output)
+        binding = [text for text in sent if text not in other_systems]
         outputs = [text for _, text in self._earlier]
         groups = [[request.task.goal], self._inputs, *_latest_apart(outputs)]
         others = _size(groups)
@@ -239,9 +247,10 @@ class JudgeSources:
             earlier,
             self._left_out(selection, trace.left_out),
             trace.text,
-            tuple(map(visible, sent if first else systems)),
+            tuple(map(visible, binding if first else [*dict.fromkeys(declared), *binding])),
             rubric.values(request),
             _titled(first),
+            tuple(visible(text) for text in sent if text in other_systems),
         )
 
     def _first_prompts(self, max_chars: int) -> Sequence[PromptText]:
@@ -396,20 +405,57 @@ def _system_prompts_in(calls: Sequence[TracedCall]) -> list[str]:
     return list(dict.fromkeys(filter(None, texts)))
 
 
+def _find_other_system_prompts(calls: Sequence[TracedCall], output: Any) -> set[str]:
+    """Return the system prompts that were not in effect for the reply behind an output.
+
+    That reply is the one whose words are most like the output's, and the latest among equals. It
+    need not be the last reply, which may be that of a guardrail or critic. The result is empty for
+    a step's only system prompt, and for a trace that lacks `TracedCall.system_id`.
+    """
+    systems = set(_system_prompts_in(calls))
+    models = [call for call in calls if call.kind == "model"]
+    replies = [call for call in models if call.status == "succeeded"]
+    is_known = all(call.system_id or not any(messages_of(call)) for call in models)
+    if len(systems) < 2 or not (replies and is_known):
+        return set()
+    words = _collect_words(output)
+
+    def measure_overlap(call: TracedCall) -> float:
+        result = call.result
+        if call.system_id:
+            result = [result["content"], [it["arguments"] for it in result["tool_calls"]]]
+        found = _collect_words(result)
+        return len(words & found) / max(1, len(words | found))
+
+    author = max(reversed(replies), key=measure_overlap)
+    if not author.system_id:
+        return systems.difference(_system_prompts_in([author]))
+    # A call lists its system prompts only if they are new in its conversation.
+    listed = [_system_prompts_in([call]) for call in models if call.system_id == author.system_id]
+    return systems.difference(*listed)
+
+
+def _collect_words(value: Any) -> set[str]:
+    """Return the words of the values in some data, which may be JSON text."""
+    values = (inner for _, leaf in leaves(value) for _, inner in leaves(structured(leaf)))
+    return {word for it in values if it is not None for word in _WORD.findall(str(it).casefold())}
+
+
 def _without_shown(call: TracedCall, systems: Sequence[str], sources: Sequence[str]) -> TracedCall:
     """Return a call without the system prompts that the judge's prompt has elsewhere.
 
+    It also lacks the rejected answer that a retry quotes.
     A prompt of `llm` also loses the long `sources`, so that they cannot displace its question.
     """
     if _is_prompt_call(call):
         system = call.arguments["system"]
-        prompt = call.arguments["prompt"]
+        prompt = without_draft(call.arguments["prompt"])
         for text in sources:
             prompt = prompt.replace(text, _REPEATED)
         system = _REPEATED_SYSTEM if system in systems else system
         return replace(call, arguments={"system": system, "prompt": prompt})
     messages = [
-        {"role": role, "content": _REPEATED_SYSTEM if text in systems else text}
+        {"role": role, "content": _REPEATED_SYSTEM if text in systems else without_draft(text)}
         for role, text in messages_of(call)
     ]
     return replace(call, arguments={"messages": messages}) if messages else call
@@ -505,6 +551,7 @@ def _sections(
     parts: list[str | tuple[str, str]] = [
         ("GOAL OF THE TASK", context.task_goal),
         *((_SYSTEM_TITLE, text) for text in context.system_prompts),
+        *((_OTHER_SYSTEM_TITLE, text) for text in context.other_system_prompts),
         ("INPUTS", context.inputs),
         *(
             (f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text)

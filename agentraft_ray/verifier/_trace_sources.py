@@ -22,6 +22,7 @@ __all__ = [
     "UNSUPPORTED",
     "messages_of",
     "sources_in",
+    "without_draft",
     "without_hints",
 ]
 
@@ -39,6 +40,7 @@ _HINT = re.compile(
     r"|The output does not have the required).*",
     re.IGNORECASE,
 )
+_DRAFT = re.compile(rf"(?<={re.escape(REJECTION_NOTICE)})\n<<<(\w+) .*(?:\n\| .*)*(?:\n\1>>>)?")
 # The error of a rejected call, a blocked call or a failed child run, up to the point where it
 # begins to quote a verdict or a question.
 _VERDICT = re.compile(
@@ -105,6 +107,11 @@ def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
 def without_hints(text: str) -> str:
     """Remove retry hints from `text`, because they quote values that were rejected."""
     return _HINT.sub(_GAP, text)
+
+
+def without_draft(text: str) -> str:
+    """Remove the rejected answer that a hint quotes, because it is no evidence."""
+    return _DRAFT.sub("", text)
 
 
 def _is_prose(leaf: Any) -> bool:

@@ -395,6 +395,8 @@ class StepCall:
                 sample=self.ctx.sample,
                 digests=trace.digests(key),
                 digest_key=key,
+                conversation=trace.conversation,
+                system_id=trace.system_id,
             )
             self.scope.cost = FREE
             if trace.kind == "model":

@@ -73,6 +73,7 @@ class TraceSpec:
             the same.
         received: Returns the validated arguments and defaults, by which rules find the call.
         remote_calls: Returns the calls that a service made inside this call, after it has ended.
+        conversation: See `CallDetails`, also for `system_id`.
     """
 
     kind: TraceKind
@@ -81,6 +82,8 @@ class TraceSpec:
     result: Callable[[Any], Any] | None = None
     received: Callable[[], Mapping[str, Any]] | None = None
     remote_calls: Callable[[], Sequence[TracedCall]] = tuple
+    conversation: bytes = b""
+    system_id: str = ""
 
     def digests(self, key: bytes) -> dict[str, bytes] | None:
         """Return the digest of each argument in `received`, or None if they are not known."""

@@ -42,6 +42,9 @@ class GraphRun(AgentRun):
         """Whether the adapter wraps the tools, which holds for all LangChain tools."""
         return True
 
+    def read_draft(self) -> None:
+        """Return None, because a node may have added data that the model must not see."""
+
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request for the step's voter."""
         request = prompt.request

@@ -32,6 +32,7 @@ class Position:
         start: The index of the first message that `previous` did not have.
         history: The digest of the messages, without system prompts.
         system: The digest of the system prompts.
+        tools: The names of the tools.
         keys: The digests by which a later execution finds the call, most specific first.
         exact_keys: The number of leading keys whose call is replayed wherever it is. With the
             others, it is replayed only before the step's last effect or question.
@@ -41,6 +42,7 @@ class Position:
         shared: The keys that a concurrent request had too.
         may_replace: Whether the request may be a changed form of a recorded call.
         path: The journal path of the call.
+        conversation: The id of the conversation, which is set together with `path`.
         reply: The response as JSON text. The next request repeats its values.
         is_continued: Whether a request that continues this one has been answered.
     """
@@ -49,6 +51,7 @@ class Position:
     start: int
     history: bytes
     system: bytes
+    tools: list[str]
     keys: tuple[bytes, ...]
     exact_keys: int
     is_opening: bool
@@ -57,8 +60,18 @@ class Position:
     shared: set[bytes] = field(default_factory=set)
     may_replace: bool = False
     path: bytes = b""
+    conversation: bytes = b""
     reply: str = ""
     is_continued: bool = False
+
+    def set_path(self, path: bytes) -> None:
+        """Set `path` and `conversation`. An agent that takes over the messages starts a new one."""
+        self.path = path
+        self.conversation = digest_of(path)[:8]
+        if (previous := self.previous) is not None and not self.is_opening:
+            has_same_tools = bool(self.tools) and self.tools == previous.tools
+            if has_same_tools or self.system == previous.system:
+                self.conversation = previous.conversation
 
     @cached_property
     def marks(self) -> frozenset[int]:
@@ -100,6 +113,7 @@ class Conversations:
                 start,
                 history,
                 system,
+                prompt.tools,
                 keys,
                 exact_keys=0 if agent is None else 2,
                 is_opening=previous is None

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._values.codec import decode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part
+from agentraft_ray.checkpoint._log.traces import traced_call
 
 _MAX_RECEIPT_CHARS = 2_000
 
@@ -18,6 +20,23 @@ async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
     """Return the first model call of each conversation behind the step's latest rejection."""
     records = await journal.records_at(journal.replay.rejected_calls)
     return [record for record in records if record.arguments.startswith(OPENING)]
+
+
+async def find_rejected_reply(journal: StepJournal) -> str | None:
+    """Return the agent's reply behind `Replay.draft`: the output itself, or else its last reply."""
+    if (draft := journal.replay.draft) is None:
+        return None
+    texts = []
+    for record in await journal.records_at(draft.calls):
+        if record.details is None or not record.details.conversation:
+            continue
+        if reply := traced_call(record, 0, is_repeat=False).result:
+            # A framework receives a typed output as the arguments of a tool.
+            arguments = [as_json(call["arguments"]) for call in reply["tool_calls"]]
+            texts.append("\n".join(filter(None, [reply["content"], *arguments])))
+    # The last reply in a graph may be that of a critic.
+    outputs = [text for text in texts if digest(encode_output(text)) == draft.digest]
+    return (outputs or texts or [None])[-1]
 
 
 def is_one_conversation(openings: Sequence[CallRecorded]) -> bool:

@@ -26,6 +26,7 @@ from agentraft_ray.agents._recorded.calls import invoke, label, reject
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.hints import (
     describe_effects,
+    find_rejected_reply,
     is_one_conversation,
     rejected_openings,
 )
@@ -63,6 +64,9 @@ class RunningAgent(Protocol):
 
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send."""
+
+    def read_draft(self) -> str | None:
+        """Return the output that a reviewer's note is about, or None."""
 
 
 current_agent: ContextVar[RunningAgent | None] = ContextVar("agentraft_agent", default=None)
@@ -217,7 +221,7 @@ class StepRecorder:
         scope = await self._journal.host.run(
             self._matcher.scope_for(self._journal.scope, identity, position)
         )
-        position.path = scope.path
+        position.set_path(scope.path)
         live: ModelResponse | None = None
         hints = [] if execution.has_result(scope.path) else await self._new_hints(prompt, position)
 
@@ -250,6 +254,8 @@ class StepRecorder:
             lambda: {"messages": messages},
             shown,
             remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
+            conversation=position.conversation if self._is_main(prompt) else b"",
+            system_id=position.system[:8].hex(),
         )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
@@ -266,6 +272,15 @@ class StepRecorder:
         execution.reply = encode_output(response.text)  # A parse error rejects this text.
         return data
 
+    def _is_main(self, prompt: RecordedPrompt) -> bool:
+        """Return True unless the request is that of an adapter's tool, guardrail or helper."""
+        if (agent := agent_of_step()) is None:
+            return True
+        # Another task without tools is that of a helper, such as an output validator.
+        is_in_node = self._journal.scope is not agent.root
+        is_own = is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
+        return agent.is_main and is_own
+
     async def _new_hints(self, prompt: RecordedPrompt, position: Position) -> list[Hint]:
         """Return the message that tells the model about a rejection and about earlier effects."""
         journal = self._journal
@@ -280,7 +295,10 @@ class StepRecorder:
             texts += [describe_effects(effects)] if effects else []
         if journal.feedback and await self._needs_hint(prompt, position, *journal.feedback):
             attempt = journal.feedback[0]
-            texts.append(describe_rejection(journal.feedback[1]))
+            draft = await find_rejected_reply(journal)
+            if draft is None and agent is not None:
+                draft = agent.read_draft()
+            texts.append(describe_rejection(journal.feedback[1], draft))
         return [Hint(after, attempt, "\n\n".join(texts))] if texts else []
 
     async def _needs_hint(
@@ -290,10 +308,8 @@ class StepRecorder:
             hint in text for text in (*prompt.instructions, *prompt.texts("system", "user"))
         ):
             return False
-        if (agent := agent_of_step()) is not None:
-            # Another task without tools is that of a helper, such as an output validator.
-            is_in_node = self._journal.scope is not agent.root
-            return is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
+        if agent_of_step() is not None:
+            return self._is_main(prompt)
         if self._takes_hint is None:
             openings = await rejected_openings(self._journal)
             # A fork has the reviewer's note, but not the rejected calls.

@@ -126,6 +126,7 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
         started_at=record.at - record.seconds,
         seconds=record.seconds,
         cost=details.cost.view(),
+        system_id=details.system_id,
     )
 
 
