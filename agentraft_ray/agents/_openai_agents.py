@@ -134,7 +134,8 @@ def openai_agents(
         auto_previous_response_id: Whether each request refers to the previous response instead of
             repeating the conversation.
         on_stream: If set, the agent runs in streaming mode, and this sync or async function
-            receives each event, also in a replay.
+            receives each event while it arrives. Streamed text is unverified, and a retry or a
+            replay streams it again.
         session: Not supported.
         conversation_id: Not supported.
 

@@ -137,8 +137,8 @@ def pydantic_ai(
         metadata: The metadata of the run.
         toolsets: Additional toolsets.
         capabilities: Additional capabilities.
-        event_stream_handler: A handler for events. It receives a response's events when that
-            response is recorded, and again in a replay.
+        event_stream_handler: A handler that receives events while they arrive. Streamed text is
+            unverified, and a retry or a replay streams it again.
 
     Raises:
         InvalidConfig: `agent` is not an agent, a tool name is unknown, `deps` is given without

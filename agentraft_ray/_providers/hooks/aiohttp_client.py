@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from types import ModuleType
 from typing import Any
 
 from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
+from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import headers_for
 
 _READS = ("read", "readany", "readchunk", "readexactly", "readline", "readuntil")
+_MAX_LIVE_BYTES = 2**30  # A reader pauses its connection at this size, and a live one has none.
 
 
 def hook(aiohttp: ModuleType) -> None:
@@ -64,8 +67,16 @@ class _Call(HttpCall):
         return self.response.status, self.response.headers
 
     async def read(self) -> bytes:
-        content: bytes = await self.response.read()
-        self.response.content = self._reader_of(content)
+        response = self.response
+        if isinstance(response.content, _TappedReader):  # `read` would report a single chunk.
+            try:
+                content = b"".join([chunk async for chunk in response.content.iter_any()])
+            except BaseException:
+                response.close()
+                raise
+        else:
+            content = await response.read()
+        response.content = self._reader_of(content)
         return content
 
     def tap(self, tap: StreamTap) -> None:
@@ -95,21 +106,27 @@ class _Call(HttpCall):
         )
         return response
 
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        response = self.supply(200, headers, b"")
+        response.content = _LiveReader(self._make_reader(_MAX_LIVE_BYTES), stream)
+        return response
+
     def _reader_of(self, content: bytes) -> Any:
-        loop = asyncio.get_running_loop()
-        protocol = self._aiohttp.client_proto.ResponseHandler(loop)
-        reader = self._aiohttp.StreamReader(protocol, len(content) + 1, loop=loop)
+        reader = self._make_reader(len(content) + 1)
         reader.feed_data(content)
         reader.feed_eof()
         return reader
 
+    def _make_reader(self, limit: int) -> Any:
+        loop = asyncio.get_running_loop()
+        protocol = self._aiohttp.client_proto.ResponseHandler(loop)
+        return self._aiohttp.StreamReader(protocol, limit, loop=loop)
 
-class _TappedReader:
-    """A proxy of a `StreamReader` that reports what it returns."""
 
-    def __init__(self, reader: Any, tap: StreamTap) -> None:
-        self._reader = reader
-        self._tap = tap
+class _ReaderProxy(ABC):
+    """A proxy of a `StreamReader`, all of whose reads pass through `_read`."""
+
+    _reader: Any
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("iter_"):  # These call the methods of `_READS`.
@@ -119,6 +136,44 @@ class _TappedReader:
 
     def __aiter__(self) -> Any:
         return type(self._reader).__aiter__(self)
+
+    @abstractmethod
+    async def _read(
+        self, read: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any
+    ) -> Any: ...
+
+
+class _LiveReader(_ReaderProxy):
+    """A reader that a `LiveStream` fills. Cancelling a read cancels the call."""
+
+    def __init__(self, reader: Any, stream: LiveStream) -> None:
+        self._reader = reader
+        self._stream = stream
+        self._filling = asyncio.create_task(self._fill())
+
+    async def _fill(self) -> None:
+        try:
+            async for chunk in self._stream:
+                self._reader.feed_data(chunk)
+        except BaseException as error:  # noqa: BLE001 - the caller's next read raises it
+            self._reader.set_exception(error)
+        else:
+            self._reader.feed_eof()
+
+    async def _read(self, read: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
+        try:
+            return await read(*args, **kwargs)
+        except asyncio.CancelledError:
+            await self._stream.cancel()
+            raise
+
+
+class _TappedReader(_ReaderProxy):
+    """A reader that reports what it returns."""
+
+    def __init__(self, reader: Any, tap: StreamTap) -> None:
+        self._reader = reader
+        self._tap = tap
 
     async def _read(self, read: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
         try:

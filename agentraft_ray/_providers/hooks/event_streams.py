@@ -79,12 +79,20 @@ class AwsEvents:
             else:
                 yield {name: payload}
 
+    def encode(self, event: Json) -> bytes:
+        """Return the bytes of an event."""
+        if self._has_chunks:
+            event = {"chunk": {"bytes": base64.b64encode(json.dumps(event).encode()).decode()}}
+        return aws_message(event)
+
     def encode_all(self, events: list[Json]) -> bytes:
         """Return the bytes of a whole stream."""
-        if self._has_chunks:
-            texts = (base64.b64encode(json.dumps(event).encode()).decode() for event in events)
-            events = [{"chunk": {"bytes": text}} for text in texts]
-        return b"".join(map(aws_message, events))
+        return b"".join(map(self.encode, events))
+
+
+def is_error(event: Json) -> bool:
+    """Return True if an SDK raises its own exception for an event."""
+    return bool(event.get("error") or error_of(event))
 
 
 def codec_of(request: ModelRequest) -> AwsEvents | ServerSentEvents:
@@ -118,7 +126,7 @@ class StreamTap:
         end = b"\n\n" if is_last and isinstance(self._codec, ServerSentEvents) else b""
         for event in self._codec.decode(chunk + end):
             self._exchange.feed(event)
-            if event.get("error") or error_of(event):  # The SDK raises its own exception for it.
+            if is_error(event):
                 self._exchange.abandon()
         if is_last or self._codec.is_done:
             with self._raising():

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import msgspec
 
@@ -26,6 +26,9 @@ from agentraft_ray._util.model_errors import kind_of_response
 from agentraft_ray._util.outages import OVERLOADS, http_response_of, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
 
+if TYPE_CHECKING:
+    from agentraft_ray._providers.hooks.live_streams import LiveStream
+
 T = TypeVar("T")
 
 WireData = Json | list[Json]
@@ -33,7 +36,14 @@ WireData = Json | list[Json]
 
 It has no headers.
 """
-Send = Callable[[Json], Awaitable[WireData]]
+
+
+class Send(Protocol):
+    """The function that makes a recorded call. `on_event` receives each event as it arrives."""
+
+    def __call__(
+        self, body: Json, on_event: Callable[[Json], None] | None = None, /
+    ) -> Awaitable[WireData]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +81,7 @@ class ModelRequest:
 class ModelRecorder(Protocol):
     """A function that decides the response to each request. Set it in `current_recorder`."""
 
-    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
+    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | LiveStream | None:
         """Return the data of the response, or None to leave the request alone.
 
         `await send(body)` makes the call with `request.body` or a changed copy, and returns the
@@ -79,7 +89,7 @@ class ModelRecorder(Protocol):
         The call is signed and metered as usual. It raises the HTTP client's errors,
         `ErrorResponse` for an error status, and `OutputRejected` for an incomplete response. Data
         that is returned without `send` costs nothing. Besides conversations, only embeddings and
-        decisions can be supplied.
+        decisions can be supplied. A `LiveStream` lets the caller read before `send` has returned.
 
         The recorder runs in the caller's task or thread, and its exceptions reach the caller. An
         `ErrorResponse` reaches it as a response. Unless `request.is_async`, the recorder must block
@@ -194,6 +204,7 @@ class Exchange:
         data: The latest body, or the events so far if `is_recorded` is set.
         stream: The reader of the stream, while that is open.
         events: The number of events so far.
+        on_event: A function that receives each event, or None.
     """
 
     def __init__(self, request: ModelRequest, *, is_recorded: bool = False) -> None:
@@ -204,6 +215,7 @@ class Exchange:
         self._permit: CallPermit | None = None
         self._response: ModelResponse | None = None
         self.events = 0
+        self.on_event: Callable[[Json], None] | None = None
         self._is_closed = False
         self._closing = threading.RLock()
 
@@ -260,6 +272,8 @@ class Exchange:
             self.events += 1
             if isinstance(self.data, list):
                 self.data.append(event)
+            if self.on_event is not None:
+                self.on_event(event)
 
     def finish(self) -> None:
         """End the call, and raise an exception if its response is incomplete."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
 from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
+from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import headers_for
 from agentraft_ray._util.blocking import run_blocking
 
@@ -95,3 +96,36 @@ class _Call(HttpCall):
         )
         response.elapsed = timedelta()
         return response
+
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        body = _define_body(
+            self._httpx.AsyncByteStream if self.is_async else self._httpx.SyncByteStream
+        )
+        response = self._httpx.Response(
+            200, headers=headers, stream=body(stream), request=self._request
+        )
+        response.elapsed = timedelta()
+        return response
+
+
+class _LiveBody:
+    def __init__(self, stream: LiveStream) -> None:
+        self._stream = stream
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._stream)
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return aiter(self._stream)
+
+    def close(self) -> None:
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+@functools.cache
+def _define_body(base: type) -> type[_LiveBody]:
+    """Return a subclass of `base`, because httpx checks the class of a response's stream."""
+    return type("LiveBody", (_LiveBody, base), {})

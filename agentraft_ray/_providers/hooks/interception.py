@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from agentraft_ray._providers.hooks.exchange import (
     is_observed,
     request_counter,
 )
+from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS, model_request, with_body
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.responses.values import Json
@@ -80,6 +81,10 @@ class HttpCall(ABC):
     def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
         """Return a response of the library, without sending the request."""
 
+    @abstractmethod
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        """Return a successful response of the library, whose body is `stream`."""
+
 
 class _Sending(NamedTuple):
     library: type[HttpCall]
@@ -111,12 +116,13 @@ async def intercept(call: HttpCall) -> Any:
         await _send(call, is_for_model=_is_covered())
         return call.response
 
-    async def send(body: Json) -> WireData:
+    async def send(body: Json, on_event: Callable[[Json], None] | None = None) -> WireData:
         sent = request
         if body is not request.body:
             sent, url = with_body(request, call.url, body)
             call.change(url, json.dumps(sent.body).encode())
         exchange = Exchange(sent, is_recorded=True)
+        exchange.on_event = on_event
         await _exchange(call, exchange)
         if exchange.response is not None and exchange.response.error is not None:
             raise exchange.response.error
@@ -133,13 +139,12 @@ async def intercept(call: HttpCall) -> Any:
         if data is None:
             await _exchange(call, Exchange(request))
             return call.response
-    if isinstance(data, list):
+    if isinstance(data, list | LiveStream):
         codec = codec_of(request)
-        return call.supply(
-            200,
-            {**call.response_headers, "content-type": codec.content_type},
-            codec.encode_all(data),
-        )
+        headers = {**call.response_headers, "content-type": codec.content_type}
+        if isinstance(data, LiveStream):
+            return call.supply_live(headers, data)
+        return call.supply(200, headers, codec.encode_all(data))
     return call.supply(
         200,
         {**call.response_headers, "content-type": "application/json"},

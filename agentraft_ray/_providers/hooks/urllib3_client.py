@@ -14,6 +14,7 @@ from agentraft_ray._providers.hooks.errors import without_encoding
 from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.exchange import ModelRequest, is_observed
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
+from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import headers_for
 from agentraft_ray._util.blocking import run_blocking
 
@@ -115,6 +116,9 @@ class _Call(HttpCall):
     def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
         return _unread(status, headers, content)
 
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        return _make_live_response(headers, stream)
+
 
 class _BotocoreCall(HttpCall):
     def __init__(
@@ -160,6 +164,31 @@ class _BotocoreCall(HttpCall):
     def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
         raw = _unread(status, {}, content)
         return sys.modules["botocore.awsrequest"].AWSResponse(self.url, status, headers, raw)
+
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        raw = _make_live_response({}, stream)
+        return sys.modules["botocore.awsrequest"].AWSResponse(self.url, 200, headers, raw)
+
+
+class _LiveFile(io.RawIOBase):
+    def __init__(self, stream: LiveStream) -> None:
+        self._chunks = iter(stream)
+        self._rest = b""
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._rest or next(self._chunks, b"")
+        size = min(len(buffer), len(data))
+        buffer[:size] = data[:size]
+        self._rest = data[size:]
+        return size
+
+
+def _make_live_response(headers: dict[str, str], stream: LiveStream) -> Any:
+    kind = sys.modules["urllib3"].HTTPResponse
+    response = kind(_LiveFile(stream), headers, 200, preload_content=False)
+    response.stream = lambda *_, **__: iter(stream)  # The original waits for a full buffer.
+    response.close = stream.close
+    return response
 
 
 def _as_text(headers: Mapping[Any, Any]) -> dict[str, str]:

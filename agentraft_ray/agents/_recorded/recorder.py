@@ -11,18 +11,21 @@ from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._providers.callers import is_incomplete_allowed
 from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
+from agentraft_ray._providers.hooks.live_streams import LiveStream, Recording
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.delivery import IDLE_TICK_S
 from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope, agent_step
 from agentraft_ray._worker.step_journal import StepJournal, journal_of
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
-from agentraft_ray.agents._recorded.calls import invoke, label, reject
+from agentraft_ray.agents._recorded.calls import fail, invoke, label, reject
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.hints import (
     describe_effects,
@@ -105,9 +108,10 @@ class StepRecorder:
         self._matcher = Matcher(self._journal)
         self._task: list[str] | None = None  # The first user message of an adapter's agent.
         self._takes_hint: bool | None = None
+        self._streams: set[Recording] = set()
         self._has_warned = self._has_seen_model = False
 
-    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
+    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | LiveStream | None:
         """Return the recorded or live response, or None if an enclosing call covers the request."""
         if not _in_caller(self.is_responsible):
             if _in_caller(current_meter.get) is None:
@@ -129,10 +133,40 @@ class StepRecorder:
             prompt = RecordedPrompt(admitted, self._conversations.cache)
         if agent is not None and agent.is_main and self._task is None:
             self._task = prompt.texts("user")[:1]
-        scope = self._journal.scope.path
+        # A framework can fall back to another model only before it has received an event.
+        if request.is_streamed and agent is not None and agent.waits_for_outage:
+            return await self._stream(prompt, send)
+        return await self._record(prompt, send)
+
+    async def _record(
+        self, prompt: RecordedPrompt, send: Send, stream: LiveStream | None = None
+    ) -> WireData:
+        agent = agent_of_step()
         root = None if agent is None else agent.root.path
-        with self._conversations.entered(prompt, scope, root) as position:
-            return await self._converse(prompt, position, send)
+        with self._conversations.entered(prompt, self._journal.scope.path, root) as position:
+            return await self._converse(prompt, position, send, stream)
+
+    async def _stream(self, prompt: RecordedPrompt, send: Send) -> WireData | LiveStream:
+        """Record a call in another task or thread, so that its caller can read the events."""
+        stream = LiveStream(prompt.request)
+        host = self._journal.host
+
+        async def record() -> WireData:
+            try:
+                return await self._record(prompt, send, stream)
+            except Exception as error:
+                if stream.relayed:  # A replay could not repeat the events before the error.
+                    await fail(self._journal, error)
+                raise
+
+        recording: Recording
+        if prompt.request.is_async:
+            recording = host.detach(record())
+        else:
+            recording = host.threads.beside(lambda: run_blocking(record()))
+        self._streams.add(recording)
+        recording.add_done_callback(self._streams.discard)
+        return await stream.open(recording)
 
     def is_responsible(self) -> bool:
         """Return False in a child run or a guard's rule."""
@@ -142,6 +176,8 @@ class StepRecorder:
         """End the recording of a function that has returned."""
         # The function may have caught a refusal, whose abort is still scheduled on the host's loop.
         await self._journal.host.run(self._journal.execution.sleep(0))
+        while self._streams:  # The function has abandoned a stream, whose reply is still paid.
+            await self._journal.host.run(self._journal.execution.sleep(IDLE_TICK_S))
         await self._journal.host.run(self._matcher.finish())
         if self._is_cost_known():
             return
@@ -214,7 +250,9 @@ class StepRecorder:
             self._meter.replayed(request, _interpreted(request, data))
         return data
 
-    async def _converse(self, prompt: RecordedPrompt, position: Position, send: Send) -> WireData:
+    async def _converse(
+        self, prompt: RecordedPrompt, position: Position, send: Send, stream: LiveStream | None
+    ) -> WireData:
         request = prompt.request
         execution = self._journal.execution
         identity = prompt.identity
@@ -229,7 +267,8 @@ class StepRecorder:
             nonlocal live
             # A conversation that the provider stores already has the earlier hints.
             earlier = [] if prompt.previous_id else position.hints
-            data = await send(prompt.with_hints([*earlier, *hints]))
+            body = prompt.with_hints([*earlier, *hints])
+            data = await (send(body) if stream is None else _relay(send, body, stream, scope))
             live = _checked(request, data)
             return StoredCall(
                 response=_packed(data),
@@ -334,6 +373,17 @@ class StepRecorder:
         )
         result: T = await invoke(self._journal, scope, spec)
         return result
+
+
+async def _relay(send: Send, body: Json, stream: LiveStream, scope: Scope) -> WireData:
+    """Send a request, and pass its events to `stream`."""
+    stream.start_response()
+    try:
+        return await send(body, stream.relay)
+    finally:
+        # The caller cannot take events back, so after an outage the whole step starts again.
+        if stream.relayed:
+            scope.is_sequential = False
 
 
 def _in_caller(read: Callable[[], T]) -> T:
