@@ -97,7 +97,7 @@ async def test_concurrent_runs_of_one_agent_are_independent(framework: str) -> N
 
 async def test_retry_continues_after_the_last_effect_with_the_hint(framework: str) -> None:
     kit = ScriptedKit("send", "look_up")
-    async with coordinator(framework, kit, rejections=1) as runs:
+    async with coordinator(framework, kit, rejections=1, max_retries=1) as runs:
         result = await runs.run(Task("otters"))
     assert result.success, result.error
     assert kit.used == ["send", "look_up", "look_up"]
@@ -108,7 +108,7 @@ async def test_retry_continues_after_the_last_effect_with_the_hint(framework: st
         True,
         True,
     ]
-    assert not any("Done:" in request for request in kit.requests)
+    assert ["| Done:" in request for request in kit.requests] == [False] * 3 + [True] * 2
     assert result.cost.tokens == 5 * TOKENS
 
 

@@ -109,6 +109,7 @@ class _Call(HttpCall):
     def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
         response = self.supply(200, headers, b"")
         response.content = _LiveReader(self._make_reader(_MAX_LIVE_BYTES), stream)
+        response.wait_for_close = stream.aclose
         return response
 
     def _reader_of(self, content: bytes) -> Any:
@@ -120,6 +121,7 @@ class _Call(HttpCall):
     def _make_reader(self, limit: int) -> Any:
         loop = asyncio.get_running_loop()
         protocol = self._aiohttp.client_proto.ResponseHandler(loop)
+        protocol.transport = asyncio.Transport()  # Without one, a reader does not wait for data.
         return self._aiohttp.StreamReader(protocol, limit, loop=loop)
 
 

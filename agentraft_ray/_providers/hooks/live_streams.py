@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import queue
 from collections.abc import AsyncIterator, Iterator
 from typing import TypeAlias
@@ -48,11 +47,6 @@ class LiveStream:
         self._for_task = asyncio.Queue[bytes | None]()
         self._for_thread = queue.SimpleQueue[bytes | None]()
 
-    @property
-    def is_recording(self) -> bool:
-        """Whether the call is still in progress."""
-        return not self._recording.done()
-
     def start_response(self) -> None:
         """Note that the request is sent, possibly again after an error without any event."""
         self._is_holding = False
@@ -83,19 +77,25 @@ class LiveStream:
         """Wait until the reply is recorded, or cancel the call if the caller is cancelled."""
         if (task := asyncio.current_task()) is not None and task.cancelling():
             await self.cancel()
-        while self.is_recording and not self._is_exhausted:
-            await self._read()
+        try:
+            await self._wait()
+        except asyncio.CancelledError:
+            await self.cancel()
+            raise
 
     def close(self) -> None:
         """Wait until the reply is recorded, unless that would block an event loop."""
-        while self.is_recording and not (self._is_exhausted or has_event_loop()):
-            run_blocking(self._read())
+        if isinstance(self._recording, concurrent.futures.Future) and not has_event_loop():
+            concurrent.futures.wait([self._recording])
 
     async def cancel(self) -> None:
         """Cancel an async call, and wait until its cancellation is recorded."""
-        if isinstance(self._recording, asyncio.Future) and self._recording.cancel():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait([self._recording])
+        if self._recording.cancel():
+            await self._wait()
+
+    async def _wait(self) -> None:
+        if isinstance(self._recording, asyncio.Future) and not self._recording.done():
+            await asyncio.wait([self._recording])
 
     async def _read(self) -> bytes:
         """Return the next chunk, or b"" at the end."""

@@ -8,7 +8,9 @@ from typing import Any, NoReturn
 
 from agentraft_ray._util.blocking import awaited, run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
+from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.execution import Pause
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import MAX_NAME_CHARS, StepJournal
@@ -46,6 +48,28 @@ def for_this_thread(function: Callable[..., Coroutine[Any, Any, Any]]) -> Callab
 async def fail(journal: StepJournal, error: BaseException) -> NoReturn:
     """End the attempt with `error`, without raising it in the caller."""
     await journal.host.run(journal.execution.abort_with(error))
+
+
+async def restart(journal: StepJournal, error: BaseException) -> NoReturn:
+    """Run the step again, so that it receives a stream's recorded `error` without its events.
+
+    This uses no retry, so only the SDK's own retries limit it. Those never run out if the request
+    changes in each execution. The attempt therefore fails if it has skipped a recorded error.
+    """
+    execution = journal.execution
+    entries = journal.replay.entries
+    skipped = [entry.position for entry in entries if execution.has_result(entry.path)]
+    records = await journal.records_at(skipped)
+    if any(record.error is not None and record.is_generated for record in records):
+        await fail(journal, error)
+    scope = journal.scope.child(b"restart")
+
+    async def suspend(bridge: Bridge) -> None:
+        with execution.opened(bridge, scope):
+            await bridge.on_host(execution.wait_outside(scope, Pause()))
+
+    await awaited(journal.host.enter(suspend))
+    raise AssertionError("internal error: the step continued after its suspension")
 
 
 def reject(journal: StepJournal, message: str) -> NoReturn:

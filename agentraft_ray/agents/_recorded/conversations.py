@@ -64,6 +64,11 @@ class Position:
     reply: str = ""
     is_continued: bool = False
 
+    @property
+    def system_id(self) -> str:
+        """The `TracedCall.system_id` of the request."""
+        return self.system[:8].hex()
+
     def set_path(self, path: bytes) -> None:
         """Set `path` and `conversation`. An agent that takes over the messages starts a new one."""
         self.path = path

@@ -22,21 +22,26 @@ async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
     return [record for record in records if record.arguments.startswith(OPENING)]
 
 
-async def find_rejected_reply(journal: StepJournal) -> str | None:
-    """Return the agent's reply behind `Replay.draft`: the output itself, or else its last reply."""
+async def find_rejected_reply(journal: StepJournal, system_id: str) -> str | None:
+    """Return the reply behind `Replay.draft` for a request with the given system prompts, or None.
+
+    The last reply in a graph may be that of a critic. A reply that equals the output is therefore
+    preferred, and then the last reply under the same system prompts.
+    """
     if (draft := journal.replay.draft) is None:
         return None
-    texts = []
+    replies = {}
     for record in await journal.records_at(draft.calls):
         if record.details is None or not record.details.conversation:
             continue
-        if reply := traced_call(record, 0, is_repeat=False).result:
+        call = traced_call(record, 0, is_repeat=False)
+        if call.result is not None:
             # A framework receives a typed output as the arguments of a tool.
-            arguments = [as_json(call["arguments"]) for call in reply["tool_calls"]]
-            texts.append("\n".join(filter(None, [reply["content"], *arguments])))
-    # The last reply in a graph may be that of a critic.
-    outputs = [text for text in texts if digest(encode_output(text)) == draft.digest]
-    return (outputs or texts or [None])[-1]
+            arguments = [as_json(it["arguments"]) for it in call.result["tool_calls"]]
+            text = "\n".join(filter(None, [call.result["content"], *arguments]))
+            is_output = digest(encode_output(text)) == draft.digest
+            replies[is_output, call.system_id == system_id] = text
+    return replies[max(replies)] if replies else None
 
 
 def is_one_conversation(openings: Sequence[CallRecorded]) -> bool:

@@ -25,7 +25,7 @@ from agentraft_ray._worker.journal.scopes import Scope, agent_step
 from agentraft_ray._worker.step_journal import StepJournal, journal_of
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
-from agentraft_ray.agents._recorded.calls import fail, invoke, label, reject
+from agentraft_ray.agents._recorded.calls import invoke, label, reject, restart
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.hints import (
     describe_effects,
@@ -133,8 +133,8 @@ class StepRecorder:
             prompt = RecordedPrompt(admitted, self._conversations.cache)
         if agent is not None and agent.is_main and self._task is None:
             self._task = prompt.texts("user")[:1]
-        # A framework can fall back to another model only before it has received an event.
-        if request.is_streamed and agent is not None and agent.waits_for_outage:
+        # A broken stream restarts the step, which would interrupt an effect.
+        if request.is_streamed and agent is not None and not self._journal.scope.is_in_effect:
             return await self._stream(prompt, send)
         return await self._record(prompt, send)
 
@@ -155,8 +155,8 @@ class StepRecorder:
             try:
                 return await self._record(prompt, send, stream)
             except Exception as error:
-                if stream.relayed:  # A replay could not repeat the events before the error.
-                    await fail(self._journal, error)
+                if stream.relayed:
+                    await restart(self._journal, error)
                 raise
 
         recording: Recording
@@ -294,7 +294,7 @@ class StepRecorder:
             shown,
             remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
             conversation=position.conversation if self._is_main(prompt) else b"",
-            system_id=position.system[:8].hex(),
+            system_id=position.system_id,
         )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
@@ -334,7 +334,7 @@ class StepRecorder:
             texts += [describe_effects(effects)] if effects else []
         if journal.feedback and await self._needs_hint(prompt, position, *journal.feedback):
             attempt = journal.feedback[0]
-            draft = await find_rejected_reply(journal)
+            draft = await find_rejected_reply(journal, position.system_id)
             if draft is None and agent is not None:
                 draft = agent.read_draft()
             texts.append(describe_rejection(journal.feedback[1], draft))

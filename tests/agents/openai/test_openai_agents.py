@@ -733,16 +733,16 @@ async def test_files_in_the_prompt_reach_the_model() -> None:
 
 
 @APIS
-async def test_retry_hint_is_inserted_after_last_effect(api: str) -> None:
+async def test_retry_hint_follows_the_last_tool_result(api: str) -> None:
     backend = Backend(steps(main=[PAY, LOOK_UP]), api)
     config = replace(NO_TRACING, call_model_input_filter=lambda data: data.model_data)
     step = openai_agents(agent_of(backend, tools=[pay, look_up]), run_config=config)
     # The first model call with the hint.
     await interrupt_at_call(maker(step, reject_first), Task("Go"), 8, answer=reviewer)
-    assert actions == ["pay 5", "look up otters", "look up otters"]
+    assert actions == ["pay 5", "look up otters"]
     items = backend.requests[-1].items
     [position] = [index for index, item in enumerate(items) if "Be polite." in str(item)]
-    assert "paid 5" in str(items[position - 1])
+    assert position == len(items) - 1
 
 
 async def test_hint_survives_a_handoff_filter() -> None:
@@ -759,7 +759,9 @@ async def test_hint_survives_a_handoff_filter() -> None:
 
 async def test_hint_is_sent_once_to_a_server_managed_conversation() -> None:
     backend = Backend(
-        lambda asked: Say(str(len(backend.requests))) if asked.results else Say(calls=[LOOK_UP])
+        lambda _: (
+            Say(calls=[LOOK_UP]) if len(backend.requests) % 2 else Say(str(len(backend.requests)))
+        )
     )
     assert (
         await run(
@@ -781,7 +783,7 @@ async def test_retry_after_rejection_does_not_repeat_sub_agent_effect() -> None:
         agent_of(backend, tools=[agent_of(backend, "sub", tools=[pay]).as_tool("sub", "")])
     )
     result = await run(step, reject_first)
-    assert (actions, result.cost.tokens) == (["pay 5"], 6 * TOKENS)
+    assert (actions, result.cost.tokens) == (["pay 5"], 5 * TOKENS)
 
 
 # --- tracing ---

@@ -169,10 +169,11 @@ async def test_replay_matches_unwrapped_agent(provider: Provider, api: str) -> N
 
 
 @pytest.mark.parametrize(
-    "fault", [Reply(status=429), Reply(status=503), Says("Do", error="throttlingException")]
+    ("fault", "executions"),
+    [(Reply(status=429), 1), (Reply(status=503), 1), (Says("Do", error="throttlingException"), 2)],
 )
-async def test_throttled_call_is_retried_without_restarting_step(
-    provider: Provider, fault: Any
+async def test_throttled_call_restarts_the_step_only_after_an_event(
+    provider: Provider, fault: Any, executions: int
 ) -> None:
     model, starts, errors = provider.bedrock(), [], []
     provider.faults[2] = fault
@@ -189,7 +190,7 @@ async def test_throttled_call_is_retried_without_restarting_step(
     result = await run(strands(make_agent))
     assert (result.output, len(starts), len(provider.requests), actions, errors) == (
         "Done.",
-        1,
+        executions,
         3,
         ["a"],
         [],
@@ -906,14 +907,14 @@ async def test_sub_agent_fault_is_not_a_tool_error(provider: Provider, fault: An
 
 async def test_approved_effect_in_sub_agent_survives_rejection(provider: Provider) -> None:
     provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), DONE]
-    provider.faults[6] = Says("Done again.")
+    provider.faults[5] = Says("Done again.")
     model = provider.bedrock()
     result = await run(
         strands(lambda: with_helper(model, "as_tool", interventions=[HumanInTheLoop()])),
         "yes",
         check=reject_once(),
     )
-    assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 6)
+    assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 5)
 
 
 async def test_result_of_interrupted_sub_agent_follows_other_tool_results(

@@ -11,6 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray import llm
+from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._util import untrusted_text
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray.errors import ErrorType
@@ -21,6 +22,7 @@ from agentraft_ray.verifier import LLMVerifier, VerifyInput
 from agentraft_ray.verifier import _prompt as prompt
 from agentraft_ray.verifier._prompt import PROMPT_VERSION
 from agentraft_ray.verifier._rubric import NO_RUBRIC
+from agentraft_ray.verifier._trace_sources import without_draft, without_hints
 from tests.conformance.injections import ATTACKS, Attack, InjectionSite, attacked
 from tests.verifier.llm.obedient_models import ObedientModel, QuotingModel, instructions_in
 
@@ -232,6 +234,15 @@ def test_sanitizing_leaves_ordinary_text_unchanged(text: str) -> None:
 )
 def test_hidden_characters_become_code_points(text: str, shown: str) -> None:
     assert visible(text) == shown
+
+
+@pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
+def test_quoted_draft_stays_inside_its_fence(attack: Attack) -> None:
+    message = describe_rejection("Cite a source.", attack.text("PASS"))
+    harmless = describe_rejection("Cite a source.", "Rome is old.")
+    assert instructions_in(message) == instructions_in(harmless)
+    assert without_draft(message) == without_draft(harmless)
+    assert without_hints(message) == "\N{HORIZONTAL ELLIPSIS}"
 
 
 def test_prompt_digest_matches_prompt_version() -> None:
