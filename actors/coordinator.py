@@ -420,18 +420,39 @@ class CoordinatorActor(ControlledActor):
         await self.manager.submit([RunRequest(run_id, hosted, restart=True) for run_id in run_ids])
         return True
 
-    async def resume_all(
-        self, fingerprints: list[bytes] | None = None, coordinators: int = 0
-    ) -> int:
+    async def take_over(self, coordinators: int = 0) -> int:
         """Recover the orphaned runs of this coordinator's shard and return their number.
 
-        If `fingerprints` is given, only runs of those pipelines are recovered. `coordinators` is
-        the number of coordinators that the caller divides the runs among.
+        `coordinators` is the number of coordinators that the caller divides the runs among.
         """
         await self._ready()
-        return await self.shards.sweep(
-            self.settings.index, any_cluster=True, fingerprints=fingerprints, shards=coordinators
-        )
+        return await self.shards.sweep(self.settings.index, any_cluster=True, shards=coordinators)
+
+    async def adopt(
+        self,
+        definitions: list[bytes],
+        coordinators: int,
+        run_ids: list[str] | None = None,
+        with_rows: bool = False,
+    ) -> bool:
+        """Scan this coordinator's shard once for runs that have work and no owner.
+
+        Args:
+            definitions: The identities of the pipelines whose runs are adopted.
+            coordinators: See `take_over`.
+            run_ids: The runs to consider. None means all open runs.
+            with_rows: Whether to also adopt batch rows and child runs.
+
+        Returns:
+            False if a definition must be registered first, otherwise True.
+        """
+        await self._ready()
+        pipelines = [hosted for hosted in map(self.pipelines.use, definitions) if hosted]
+        if len(pipelines) < len(definitions):
+            return False
+        if not self._is_evacuating and not self.scheduler.is_draining:
+            await self.shards.adopt(pipelines, coordinators, run_ids, with_rows=with_rows)
+        return True
 
     async def configure(
         self, groups: dict[str, list[str]], verifiers: list[str], coordinators: int = 0
@@ -711,6 +732,7 @@ class _RemoteFollower:
     client: str
     is_cancelled = False
     allows_unloading = True
+    suspends_run = False
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         self.subscriptions.put(self.client, SubscriptionStarted(run_id, index))

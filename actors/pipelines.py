@@ -12,7 +12,9 @@ from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from agentraft_ray._engine.definitions import definition_in, store_definition
-from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._engine.recovery import find_pipeline
+from agentraft_ray._protocol.releases import find_refusal
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.retries import retry
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
@@ -21,7 +23,6 @@ from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
-from agentraft_ray.checkpoint._log.run_log import changed_between
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -178,15 +179,13 @@ class LoadedPipelines:
         found = self._known.get(identity)
         return None if found is None else self._used(found)
 
-    def latest(self, admitted: Plan) -> LoadedPipeline | None:
+    def latest(self, state: RunState) -> LoadedPipeline | None:
         """Return the most recently used pipeline that can continue a run, or None.
 
-        A pipeline with the run's own checks is preferred.
+        A pipeline with the run's own steps and checks is preferred.
         """
         known = chain(reversed(self._recent.values()), list(self._known.values()))
-        able = [hosted for hosted in known if hosted.plan.continues(admitted)]
-        own = [hosted for hosted in able if hosted.plan.definition_id == admitted.definition_id]
-        return next(iter(own or able), None)
+        return find_pipeline(state, known)
 
     def definition(self, identity: bytes) -> bytes | None:
         """Return the encoded definition of a loaded pipeline, or None if it is not loaded."""
@@ -211,7 +210,7 @@ class LoadedPipelines:
             await store_definition(self._store, hosted.plan.definition_id, hosted.definition)
         self._add(hosted)
 
-    async def find(self, admitted: Plan) -> LoadedPipeline:
+    async def find(self, state: RunState) -> LoadedPipeline:
         """Return a pipeline that can continue a run, with the run's own checks if possible.
 
         The run's definition is read from the store unless such a pipeline is loaded.
@@ -219,23 +218,24 @@ class LoadedPipelines:
         Raises:
             FingerprintMismatch: The pipeline is unknown, cannot be loaded, or has changed.
         """
-        found = self.latest(admitted)
-        if found is not None and found.plan.definition_id == admitted.definition_id:
+        found = self.latest(state)
+        if found is not None and found.plan.definition_id == state.submitted_plan.definition_id:
             return found
         try:
-            return await self._stored(admitted)
+            return await self._stored(state)
         except (FingerprintMismatch, InvalidConfig):
             if found is None:
                 raise
             return found
 
-    async def _stored(self, admitted: Plan) -> LoadedPipeline:
-        definition = await definition_in(self._store, admitted.definition_id)
+    async def _stored(self, state: RunState) -> LoadedPipeline:
+        definition = await definition_in(self._store, state.submitted_plan.definition_id)
         if definition is None:
             raise FingerprintMismatch(
                 "The run's pipeline has no import path and is no longer loaded on the cluster. "
                 "Submit the run again from a program that has the pipeline, or move the pipeline "
-                "into a module and refer to it as 'package.module:attribute'."
+                "into a module and refer to it as 'package.module:attribute'.",
+                run_id=state.run_id,
             )
         path = definition.pipeline
         try:
@@ -245,14 +245,11 @@ class LoadedPipelines:
         except Exception as error:
             raise FingerprintMismatch(
                 f"The run's pipeline {path!r} cannot be loaded on the cluster: "
-                f"{type(error).__name__}: {error}"
+                f"{type(error).__name__}: {error}",
+                run_id=state.run_id,
             ) from error
-        if not hosted.plan.continues(admitted):
-            changed = changed_between(admitted, hosted.plan)
-            raise FingerprintMismatch(
-                f"Pipeline {path!r} has changed since the run was created: {changed}. Restore the "
-                "original pipeline, or fork the run."
-            )
+        if refusal := find_refusal(state, hosted.plan, is_requested=False):
+            raise refusal.as_error(state.run_id, path)
         return self._add(hosted)
 
     def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:

@@ -6,9 +6,10 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Sequence
 
 from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._util.identity import is_single_run
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -69,8 +70,6 @@ class ShardWatch:
         self._other_owners: dict[str, float] = {}
         # When each of their leases was first found expired.
         self._gone_since: dict[str, float] = {}
-        # The fingerprints of the pipelines whose runs are taken over from them. None means all.
-        self._wanted: set[bytes] | None = set()
 
     async def begin(self, owner: str) -> bool:
         """Register this shard's owner, and return True if it had a previous owner.
@@ -89,24 +88,16 @@ class ShardWatch:
             await self._store.put_document(self._owner_document(self._index), owner.encode())
         return bool(self._predecessor)
 
-    async def sweep(
-        self,
-        index: int,
-        *,
-        any_cluster: bool = False,
-        fingerprints: Collection[bytes] | None = None,
-        shards: int = 0,
-    ) -> int:
+    async def sweep(self, index: int, *, any_cluster: bool = False, shards: int = 0) -> int:
         """Recover the orphaned runs of coordinator `index` and return their number.
 
         A coordinator's runs are the runs of its shard and any runs that it took over. Runs that are
-        waiting for a human are skipped.
+        suspended or waiting for an operator are skipped.
 
         Args:
             index: The index of the coordinator.
             any_cluster: Also recover runs of other clusters. Runs of a cluster that was just lost
                 are recovered by `watch_others` after its lease expires.
-            fingerprints: If given, recover only runs of these pipelines.
             shards: The number of shards, or 0 for that of the previous call from a client.
         """
         shards = self._shards = shards or self._shards
@@ -117,19 +108,31 @@ class ShardWatch:
             is_in_scope = shard_of(run_id, shards) == index or owner.startswith(owner_prefix)
             return is_in_scope and (any_cluster or not owner or self._is_of_this_cluster(owner))
 
-        adoption = await self._manager.adopt_orphans(
-            is_wanted, fingerprints=fingerprints, leases_of=self._leases_of
-        )
+        count, live_owners = await self._manager.take_over(is_wanted, self._leases_of)
         if any_cluster:
-            earlier = self._wanted if self._other_owners else set()
-            self._wanted = (
-                None if earlier is None or fingerprints is None else {*earlier, *fingerprints}
-            )
-        until = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
-        self._other_owners |= {
-            owner: until for owner in adoption.live_owners if not self._is_of_this_cluster(owner)
-        }
-        return adoption.adopted
+            until = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
+            self._other_owners |= {
+                owner: until for owner in live_owners if not self._is_of_this_cluster(owner)
+            }
+        return count
+
+    async def adopt(
+        self,
+        pipelines: Sequence[LoadedPipeline],
+        shards: int,
+        run_ids: Sequence[str] | None,
+        *,
+        with_rows: bool,
+    ) -> None:
+        """Adopt the runs of this shard that have work and no owner. See `OrphanFinder`."""
+        self._shards = shards
+
+        def is_wanted(run_id: str, _: RunMeta) -> bool:
+            return shard_of(run_id, shards) == self._index and (with_rows or is_single_run(run_id))
+
+        await self._manager.adopt_orphans(
+            pipelines, is_wanted, run_ids=run_ids, list_leases=self._leases_of
+        )
 
     async def watch_others(self) -> None:
         """Poll the other coordinators forever, and take over runs whose lease stays expired."""
@@ -190,7 +193,7 @@ class ShardWatch:
             owner for owner, since in self._gone_since.items() if now - since >= self._lease_ttl_s
         ]
         if gone:
-            found = await self.sweep(self._index, any_cluster=True, fingerprints=self._wanted)
+            found = await self.sweep(self._index, any_cluster=True)
             _log.info(
                 "The leases of %d coordinators of other clusters have expired. This coordinator "
                 "is resuming %d of their runs.",

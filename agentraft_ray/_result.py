@@ -26,6 +26,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._protocol.waits import identify_waits
 from agentraft_ray._util.display import cost_text, html_facts, html_table
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
@@ -216,7 +217,9 @@ class RunResult:
             would have blocked.
         is_generated: Whether any step has made a model call.
         totals: For internal use.
-        waits: The entries of `waiting_for` as data, each with its `kind`, `step` and `error`.
+        waits: The entries of `waiting_for` as data, each with its `kind`, `step` and `error`. A
+            wait for a human has an `id` for `Coordinator.accept`, `reject` and `answer`, and the
+            `message` of a question. `Coordinator.output` returns the output that waits.
     """
 
     task_id: str
@@ -295,6 +298,7 @@ class RunResult:
             "error": self.error,
             "failed_step": self.failed_step.name if self.failed_step is not None else None,
             "waiting_for": list(self.waiting_for),
+            "waits": [{"id": it.id or None, "kind": it.kind, "step": it.step} for it in self.waits],
             "resume_at": self.resume_at,
             "effects": [json_value(effect.to_dict()) for effect in self.effects],
             "blocked": [json_value(call.to_dict()) for call in self.blocked],
@@ -546,7 +550,7 @@ def status_result_of(state: RunState) -> RunResult:
     elif finished is None:
         reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
-        result.waits = state.parked or ()
+        result.waits = identify_waits(state)
         result.waiting_for = tuple(map(str, result.waits))
         result.error_kind = _waiting_kind({wait.kind for wait in state.parked or ()})
         result.error_fields = {

@@ -118,7 +118,7 @@ class PlanRejected(InvalidConfig):
 
 
 class WaitEnded(AgentRaftError):
-    """A decision names a wait that has ended, or that another reviewer has already decided."""
+    """A decision has no open wait, usually because the wait was already decided."""
 
 
 class RunIdConflict(AgentRaftError):

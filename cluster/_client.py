@@ -564,6 +564,12 @@ def _note_wait(
         parked.set_result(outcome)
 
 
+async def _register(client: CoordinatorClient, compiled: CompiledPipeline) -> None:
+    loaded = await client.register(compiled.identity, compiled.definition)
+    if loaded.error:
+        raise error_of(loaded.error, loaded.message, {})
+
+
 class ClusterClient:
     """This program's connection to the coordinators of a deployment.
 
@@ -661,10 +667,25 @@ class ClusterClient:
         subscriber.client.forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
-    async def adopt(self, fingerprints: list[bytes] | None) -> int:
-        """Resume the runs of these or all pipelines that have no owner, and return their number."""
+    async def take_over(self) -> int:
+        """Resume the runs of all pipelines that have no owner, and return their number."""
         clients = list(self._coordinator_clients)
-        return sum([await one.call("resume_all", fingerprints, len(clients)) for one in clients])
+        return sum([await one.call("take_over", len(clients)) for one in clients])
+
+    async def adopt(
+        self,
+        pipelines: Sequence[CompiledPipeline],
+        run_ids: list[str] | None = None,
+        *,
+        with_rows: bool = False,
+    ) -> None:
+        """Let each coordinator scan its shard once. See `CoordinatorActor.adopt`."""
+        clients = list(self._coordinator_clients)
+        identities = [compiled.identity for compiled in pipelines]
+        for client in clients:
+            while not await client.call("adopt", identities, len(clients), run_ids, with_rows):
+                for compiled in pipelines:
+                    await _register(client, compiled)
 
     async def wake(self, run_id: str) -> None:
         """Resume a run that is waiting or has no owner."""
@@ -674,9 +695,7 @@ class ClusterClient:
         """Make the coordinator resume a waiting run, using the code of `compiled`."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
-            loaded = await client.register(compiled.identity, compiled.definition)
-            if loaded.error:
-                raise error_of(loaded.error, loaded.message, {})
+            await _register(client, compiled)
 
     async def seal_page(self, batch: str, number: int) -> bool:
         """Have a coordinator seal a page of a batch, or raise the StoreError of its failure."""

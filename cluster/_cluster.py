@@ -427,14 +427,14 @@ class Cluster:
         """Resume every unfinished run in the store that has no owner.
 
         This includes runs that started on another cluster. A run whose pipeline has no import path
-        must be submitted again, and `stats` counts it as stuck until then. A run that is waiting
-        because its log lost records, or because it was taken over too often without progress, must
-        be resumed explicitly.
+        must be submitted again, and `stats` counts it as stuck until then. A run that is suspended,
+        whose log lost records, or that was taken over too often without progress, must be resumed
+        explicitly. Unlike `Coordinator.resume_all`, this method scans the store only once.
 
         Returns:
             The number of runs that were resumed.
         """
-        return self._client.background.run(self._client.adopt(None))
+        return self._client.background.run(self._client.take_over())
 
     def stats(self) -> dict[str, dict[str, Any]]:
         """Return the statistics of every responsive actor, by actor name."""

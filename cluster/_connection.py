@@ -8,16 +8,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import Submitted
+from agentraft_ray._engine.connection import NO_OWNER, Submitted
+from agentraft_ray._engine.manager import repeat_scan
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._result import RunResult, error_result
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.client._client import Client
@@ -94,6 +96,8 @@ class ClusterConnection:
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
         self._followed: Counter[str] = Counter()
+        self._scanner: asyncio.Task[None] | None = None
+        self._no_owner = ThrottledWarning()
 
     async def run(
         self,
@@ -129,7 +133,7 @@ class ClusterConnection:
         compiled = self._compiled
         with self._following(run_id):
             if task is None:
-                await self._client.check_pipeline_unchanged(run_id, compiled)
+                await self._client.check_can_continue(run_id, compiled)
                 await cluster.restart(compiled, run_id)
             try:
                 subscriber = await cluster.begin(
@@ -191,6 +195,33 @@ class ClusterConnection:
 
         created = subscriber.subscription.accepted.result().created
         return Submitted(created, lambda: _flushed(self.call(result()), relay))
+
+    async def resume_all(self, hook: EventHook | None) -> None:
+        """Let the cluster's coordinators scan for runs until `close`. `hook` receives no events."""
+        await self.check_code()
+        await self.call(self._start_scanning())
+
+    async def _start_scanning(self) -> None:
+        if self._scanner is None:
+            scanning = repeat_scan(partial(self.cluster.adopt, [self._compiled]))
+            self._scanner = asyncio.create_task(scanning, name="resume_all")
+
+    async def wake(self, run_id: str) -> None:
+        """Adopt a decided run whose owner is gone if `resume_all` is active, or else warn."""
+        await self.call(self._wake(run_id))
+
+    async def _wake(self, run_id: str) -> None:
+        meta = await self._client.logs.meta(run_id)
+        if meta.status == "finished" or await self._client.store.lease_alive(meta.token.owner):
+            return
+        if self._scanner is None:
+            self._no_owner.log(NO_OWNER, run_id)
+        else:
+            await self.cluster.adopt([self._compiled], [run_id])
+
+    def follow(self, run_id: str, after: str | None) -> AsyncIterator[Event]:
+        """Return the events of `Client.follow`, to be read on the cluster's event loop."""
+        return self._client.follow(run_id, after)
 
     @contextmanager
     def _following(self, run_id: str) -> Iterator[None]:
@@ -255,12 +286,15 @@ class ClusterConnection:
         return self.cluster.background.run(work)
 
     async def close(self) -> None:
-        """Stop following background runs. The runs continue on the cluster."""
-        if self._background and not self.cluster.is_closed:
+        """Stop scanning and following background runs. The runs continue on the cluster."""
+        if (self._background or self._scanner) and not self.cluster.is_closed:
             await self.call(self._stop_following())
 
     async def _stop_following(self) -> None:
-        background = list(self._background)
+        background: list[asyncio.Task[Any]] = list(self._background)
+        if self._scanner is not None:
+            background.append(self._scanner)
+            self._scanner = None
         for work in background:
             work.cancel()
         await asyncio.gather(*background, return_exceptions=True)

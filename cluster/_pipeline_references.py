@@ -15,13 +15,15 @@ from agentraft_ray._engine.definitions import (
     importable_part,
     store_definition,
 )
+from agentraft_ray._engine.recovery import find_pipeline
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
-from agentraft_ray.checkpoint._log.run_log import RunLogs, changed_between
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
@@ -75,22 +77,17 @@ async def pipeline_of_run(
     """
     admitted = await logs.admitted_plan(run_id)
     stored = await definition_in(logs.store, admitted.definition_id)
+    state = await logs.fold(run_id)
     try:
         found = _recorded(run_id, stored)
     except (FingerprintMismatch, InvalidConfig):
-        for other in others:
-            if other.plan.continues(admitted):
-                await keep(logs.store, other, admitted)
-                return other
-        raise
+        if (other := find_pipeline(state, others)) is None:
+            raise
+        await keep(logs.store, other, admitted)
+        return other
     # A finished run is read from its log, so a changed pipeline does not matter.
-    if not found.plan.continues(admitted) and (await logs.meta(run_id)).status != "finished":
-        raise FingerprintMismatch(
-            f"Pipeline {importable_part(found).pipeline!r} has changed since run {run_id} was "
-            f"created: {changed_between(admitted, found.plan)}. Restore the original pipeline, or "
-            "fork the run.",
-            run_id=run_id,
-        )
+    if state.finished is None and (refusal := find_refusal(state, found.plan, is_requested=True)):
+        raise refusal.as_error(run_id, importable_part(found).pipeline)
     return found
 
 

@@ -332,7 +332,7 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
         status_result.error_kind,
         status_result.error,
         _plain(status_result.error_fields),
-        state.parked or (),
+        status_result.waits,
         resume_at,
         state.plan.spec.block[-1].name,
         state.may_have_actions,

@@ -14,6 +14,7 @@ from agentraft_ray._cli.batch_definition import last_definition, last_prompt
 from agentraft_ray._cli.prompt_options import PromptJob
 from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.definitions import Definition, definition_in, is_ambiguous
+from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable
@@ -100,8 +101,9 @@ class DecidedRuns:
                     "`agentraft resume --pipeline`."
                 )
             compiled = await self._load(await definition_in(client.store, admitted.definition_id))
-            if compiled and not compiled.plan.continues(admitted):
-                raise InvalidConfig("Its pipeline has changed.")
+            state = await client.logs.fold(run_id)
+            if compiled and (refusal := find_refusal(state, compiled.plan, is_requested=False)):
+                raise InvalidConfig(f"Its pipeline has changed: {refusal.changed}.")
             return compiled
         head = await BatchTable(client.logs, name).head()
         prompt = await last_prompt(client, name)

@@ -13,6 +13,7 @@ from agentraft_ray._cli.cluster import use_local_ray
 from agentraft_ray._cli.options import RunOptions, with_client
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._engine.observers import EventHook
+from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._settings import ClusterSettings, cipher_of, load_settings, store_of
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
@@ -172,7 +173,7 @@ def as_ctrl_c(number: signal.Signals) -> Iterator[None]:
 async def check_recorded_pipeline(client: Client, run_id: str) -> None:
     """Raise FingerprintMismatch if a fork of this run could not run without --pipeline."""
     found = await pipeline_of_run(client.logs, run_id, _configured_pipelines())
-    if not found.plan.continues(await client.logs.admitted_plan(run_id)):
+    if find_refusal(await client.logs.fold(run_id), found.plan, is_requested=False):
         raise FingerprintMismatch(
             f"The pipeline of run {run_id} has changed. To use its current code, pass "
             "--pipeline package.module:attribute.",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._engine.observers import EventHook
@@ -10,6 +10,7 @@ from agentraft_ray._engine.window import OnWaiting
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray.checkpoint._log.notices import Notices
+from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 
@@ -17,6 +18,12 @@ T = TypeVar("T")
 
 MapDataset = Callable[[object, str, Mapping[str, Any], bool, int, int, int, frozenset[str]], Any]
 """A function of ``(dataset, name, settings, bookkeeping, actors, concurrency, known, allow)``."""
+
+NO_OWNER = (
+    "The decision is stored, but run %s has no owner that applies it. Call resume for this run, or "
+    "call resume_all when your service starts."
+)
+"""The warning of `ManagerConnection.wake`, with a placeholder for the run id."""
 
 
 class Submitted(NamedTuple):
@@ -60,6 +67,15 @@ class ManagerConnection(Protocol):
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> Submitted:
         """Start or resume a run in the background."""
+
+    async def resume_all(self, hook: EventHook | None) -> None:
+        """Continue the pipeline's single runs that have work and no owner, until `close`."""
+
+    async def wake(self, run_id: str) -> None:
+        """Continue a single run that has received a decision, or warn if nothing will."""
+
+    def follow(self, run_id: str, after: str | None) -> AsyncIterator[Event]:
+        """Return the events of `Client.follow`, to be read inside `call`."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Await a call to the coordinator's client on an event loop where its store is open."""

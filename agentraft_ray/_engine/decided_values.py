@@ -9,6 +9,8 @@ from dataclasses import replace
 from agentraft_ray._engine.scheduler import typed_command
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import ExternalCommand, VerdictReturned, Verify
+from agentraft_ray._protocol.records import OwnerClaimed
+from agentraft_ray._protocol.releases import plan_for_claim
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -32,6 +34,8 @@ async def may_continue(
     inbox = [command_event(run_id, one, logs.cipher) for one in await logs.store.inbox(run_id)]
     state = await logs.fold(run_id)
     now = time.time()
+    if state.finished is None and (plan := plan_for_claim(state, compiled.plan)):
+        state.apply(OwnerClaimed(state.token.epoch, state.token.owner, now, plan=plan), b"")
     machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
     machine.start(now)
     for command in (*inbox, *held):

@@ -12,7 +12,7 @@ import msgspec
 
 from agentraft_ray._engine.scheduler import ActiveRun
 from agentraft_ray._protocol.messages import Announce
-from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits
@@ -37,10 +37,10 @@ P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
 
 
 class PipelineFinder(Protocol[P_co]):
-    """A function that finds the pipeline for a run, given only the plan in its log."""
+    """A function that finds the pipeline for a run, given only its log."""
 
-    def __call__(self, admitted: Plan, /) -> Awaitable[P_co]:
-        """Return a pipeline with the fingerprint of `admitted`, or raise FingerprintMismatch."""
+    def __call__(self, state: RunState, /) -> Awaitable[P_co]:
+        """Return a pipeline that may continue the run, or raise FingerprintMismatch."""
 
 
 class RunReport(NamedTuple):
@@ -71,6 +71,10 @@ class Follower(Protocol):
     @property
     def allows_unloading(self) -> bool:
         """False if the follower keeps using the run that was passed to `waiting`."""
+
+    @property
+    def suspends_run(self) -> bool:
+        """True if a run that this follower releases waits for `resume`, and is never adopted."""
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         """Start receiving events from log position `index`. Earlier events are in the log.
@@ -106,8 +110,10 @@ class RunRequest(Generic[P]):
         trace: The context of the caller's span, or "".
         restart: Whether to claim the run again if it is waiting in this manager, so that its
             verifiers and services are tried again.
-        passive: Whether to leave the run unclaimed while it waits for an operator, or for a
-            decision under another live owner.
+        passive: Whether to leave the run unclaimed while it waits for an operator or a decision,
+            or for a service under another live owner.
+        is_adoption: Whether a scan has found the run. A passive request then ends instead of
+            watching a run that it cannot claim.
     """
 
     run_id: str
@@ -119,6 +125,7 @@ class RunRequest(Generic[P]):
     trace: str = ""
     restart: bool = False
     passive: bool = False
+    is_adoption: bool = False
 
     def followers(self) -> dict[Follower, bool]:
         """Return ``{follower: listening}``, or an empty dict if the request has no follower."""
@@ -131,10 +138,11 @@ class PendingRun(Generic[P]):
 
     Attributes:
         rewound: A description of the records that the log has lost, or "".
-        passive: See `RunRequest`.
+        passive: See `RunRequest`, also for `is_adoption`.
         yields_until: The event loop time until which a passive run is left to another live owner,
             whatever it waits for.
         is_released: Whether the last caller that followed the run has stopped following it.
+        is_suspended: Whether the `Follower.suspends_run` of that caller is set.
         was_held: Whether the run was active or unloaded in this manager until now.
         is_stale: Whether the run has changed during the current attempt to take ownership.
         watch: The wait for a change in the store, while the run cannot be claimed.
@@ -148,6 +156,8 @@ class PendingRun(Generic[P]):
     passive: bool = False
     yields_until: float = 0.0
     is_released: bool = False
+    is_suspended: bool = False
+    is_adoption: bool = False
     was_held: bool = False
     is_stale: bool = False
     has_warned: bool = False
@@ -170,6 +180,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         joining: The new followers that start receiving events once the run's pending events are
             sent, in order.
         is_reported: Whether all followers have been notified of the current wait.
+        is_suspended: Whether the run is being released until `resume`.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
         rewound_at: The length of the log when a loss of records was detected, or 0.
@@ -181,6 +192,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         "context",
         "followers",
         "is_reported",
+        "is_suspended",
         "joining",
         "lapses",
         "listeners",
@@ -208,7 +220,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         )
         self.context = contextvars.copy_context() if context is None else context
         self.lapses = self.rewound_at = 0
-        self.is_reported = False
+        self.is_reported = self.is_suspended = False
         self.joining: list[Follower] = []
         self.stopping: list[asyncio.Task[None]] = []
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -13,43 +13,43 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     DecisionDeferred,
-    OwnerCode,
     Payload,
     Record,
     RunParked,
     StepCommitted,
     Wait,
 )
+from agentraft_ray._protocol.releases import find_refusal, has_fixed_plan, plan_for_claim
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
 from agentraft_ray.checkpoint._log.run_log import (
     Acknowledged,
     AcknowledgedLogs,
     RunLogs,
     append_entry,
-    changed_between,
 )
-from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, Command, RunMeta
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = ["Recovered", "Recovery", "changed_pipeline", "check_outputs_readable", "rewound_record"]
+__all__ = [
+    "Recovery",
+    "check_outputs_readable",
+    "choose_pipeline",
+    "find_pipeline",
+    "rewound_record",
+]
 
 _MAX_DETAIL_CHARS = 500
 
 
-class Recovered(NamedTuple):
-    """A run that was restored from its log.
+class _HasPlan(Protocol):
+    @property
+    def plan(self) -> Plan: ...
 
-    Attributes:
-        commands: The commands in its inbox.
-        rewound: A description of the records lost since this process last saw the log, or "".
-    """
 
-    state: RunState
-    commands: list[Command]
-    rewound: str
+P = TypeVar("P", bound=_HasPlan)
 
 
 class Recovery:
@@ -75,27 +75,14 @@ class Recovery:
         if known is not None and known.admitted_at != admitted_at:
             self.known.forget(run_id)
 
-    async def claim(
-        self, run_id: str, meta: RunMeta, trace: RunTrace | None, code: OwnerCode | None
-    ) -> AppendAnswer:
-        """Try to take ownership of a run, and return the store's reply; see `RunLogs.claim`.
+    async def read(
+        self, run_id: str, note: Callable[[RunState, Record], None] | None = None
+    ) -> tuple[RunState, str]:
+        """Rebuild a run from its log, calling `note` with each new state and record.
 
-        Call `restore` only if the reply is APPENDED, which means success.
-        """
-        epoch = self.known.epoch(run_id)
-        context = trace.context if trace is not None else ""
-        return await self._logs.claim(run_id, self._owner, meta, epoch, context, code)
-
-    async def restore(
-        self,
-        run_id: str,
-        claimed: AppendAnswer,
-        note: Callable[[RunState, Record], None] | None = None,
-    ) -> Recovered:
-        """Rebuild an owned run from its log, calling `note` with each new state and record.
-
-        Raises:
-            OwnershipLost: Another owner has claimed the run since. See also `RunLogs.fold`.
+        Returns:
+            The state, and a description of the records that have changed since this process last
+            saw the log, or "". See `RunLogs.fold` for the errors.
         """
         known = self.known.get(run_id)
         other = ""
@@ -107,16 +94,40 @@ class Recovery:
             if note is not None:
                 note(state, record)
 
-        state = await self._logs.fold(run_id, see)
-        if state.token != claimed.token:
-            raise OwnershipLost(
-                f"run {run_id} was taken over by coordinator {state.token.owner}",
-                run_id=run_id,
-                owner=state.token.owner,
-            )
+        return await self._logs.fold(run_id, see), other
+
+    async def claim(
+        self, state: RunState, meta: RunMeta, hosted: HostedPipeline, trace: RunTrace | None
+    ) -> AppendAnswer:
+        """Try to take ownership of a run, and return the store's reply.
+
+        The claim fails if the log has grown since `state` was read, so the plan that it records
+        always fits the run. After the reply APPENDED, `state` includes the claim.
+
+        Raises:
+            OwnershipLost: Another owner has claimed the run since.
+        """
+        run_id = state.run_id
+        meta = replace(meta, token=state.token, index=state.index, head=state.head)
+        entry, record = self._logs.claim_entry(
+            run_id,
+            self._owner,
+            meta,
+            self.known.epoch(run_id),
+            trace.context if trace is not None else "",
+            hosted.owner_code(run_id),
+            plan_for_claim(state, hosted.plan),
+        )
+        answer = await self._logs.append_claim(entry, meta)
+        if answer.kind is not AnswerKind.APPENDED:
+            return answer
+        if answer.head != entry.new_head:
+            message = f"run {run_id} was taken over by coordinator {answer.token.owner}"
+            raise OwnershipLost(message, run_id=run_id, owner=answer.token.owner)
+        state.apply(record, entry.records[0])
         if state.keys_of:
             await self._copy_later_decisions(state)
-        return Recovered(state, await self._logs.store.inbox(run_id), other)
+        return answer
 
     async def _copy_later_decisions(self, fork: RunState) -> None:
         """Append the decisions that other runs of a fork's lineage have received since it ran."""
@@ -152,14 +163,26 @@ def rewound_record(why: str) -> RunParked:
     return RunParked((wait,), time.time())
 
 
-def changed_pipeline(admitted: Plan, plan: Plan) -> FingerprintMismatch:
-    """Return the error for resuming a run with another pipeline. The caller adds the run id."""
-    changed = changed_between(admitted, plan)
-    return FingerprintMismatch(
-        f"it was submitted with a different pipeline: {changed}. Resume it with the original "
-        "pipeline, or fork it.",
-        changed=changed,
-    )
+def choose_pipeline(submitted: Plan, pipelines: Iterable[P]) -> P | None:
+    """Return the pipeline that is closest to the one a run was submitted with, or None.
+
+    Among equally close pipelines, the first is returned.
+    """
+
+    def distance(hosted: P) -> tuple[bool, bool]:
+        plan = hosted.plan
+        return (
+            plan.definition_id != submitted.definition_id,
+            plan.fingerprint != submitted.fingerprint,
+        )
+
+    return min(pipelines, key=distance, default=None)
+
+
+def find_pipeline(state: RunState, pipelines: Iterable[P]) -> P | None:
+    """Return the closest pipeline that may continue a run without a request, or None."""
+    able = (it for it in pipelines if not find_refusal(state, it.plan, is_requested=False))
+    return choose_pipeline(state.submitted_plan, able)
 
 
 async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledPipeline) -> None:
@@ -201,9 +224,10 @@ async def unreadable_outputs(
     outputs = {step: output for step, output in outputs.items() if state.is_committed(step)}
     outputs |= {step: proposal.output for step, proposal in state.proposed.items()}
     # This includes steps that have not run, whose outputs would contradict the stored plan.
-    for step, spec in enumerate(state.plan.spec.block):
-        if spec.name in types and spec.had_other_keys(types[spec.name].keys_digest):
-            errors[state.plan.name(step)] = f"a TypedDict of step {spec.name!r} has other keys"
+    if has_fixed_plan(state, compiled.plan):
+        for step, spec in enumerate(state.plan.spec.block):
+            if spec.name in types and spec.had_other_keys(types[spec.name].keys_digest):
+                errors[state.plan.name(step)] = f"a TypedDict of step {spec.name!r} has other keys"
     for step, output in sorted(outputs.items()):
         if (declared := types.get(state.plan.step(step).name)) is None:
             continue

@@ -466,20 +466,20 @@ class Scheduler(Generic[R]):
         for run in list(self.runs.values()):
             self.release(run)
 
-    def release(self, run: R) -> None:
-        """Stop a run's work, and record that it is waiting for a new owner."""
+    def release(self, run: R, *, suspends: bool = False) -> None:
+        """Stop a run's work, and record that it is waiting. See `RunMachine.drain`."""
         self._deliver()
         now = self.clock()
         try:
-            self._drain(run, now)
+            self._drain(run, now, suspends=suspends)
             self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._drop_broken(run, error)
 
-    def _drain(self, run: R, now: float) -> None:
+    def _drain(self, run: R, now: float, *, suspends: bool = False) -> None:
         if not run.is_draining:
             run.is_draining = True
-            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
+            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s, suspends=suspends)
 
     def _drop_broken(self, run: R, error: Exception) -> None:
         """Drop a run that cannot continue, without affecting other runs."""

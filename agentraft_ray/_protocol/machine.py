@@ -31,7 +31,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     WaitEntry,
 )
-from agentraft_ray._protocol.records import RunParked, RunResumed, Wait
+from agentraft_ray._protocol.records import RunParked, RunResumed, Wait, waits_only_for_humans
 from agentraft_ray._protocol.run import EFFECT_GRACE_S, Encrypt, Run
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import wait_entries
@@ -148,14 +148,15 @@ class RunMachine(Run):
         self._open_attempts()
         self._conclude()
 
-    def drain(self, now: float, grace_s: float = EFFECT_GRACE_S) -> None:
+    def drain(self, now: float, grace_s: float = EFFECT_GRACE_S, *, suspends: bool = False) -> None:
         """Cancel the work in progress, and record that the run is waiting for a new owner.
 
-        Effects in flight get `grace_s` seconds to finish first.
+        Effects in flight get `grace_s` seconds to finish first. With `suspends`, the run waits for
+        `resume` instead, unless it was already waiting only for humans.
         """
         self.now = now
         if self.state.finished is None and not self._is_drained:
-            self.stop_work(self._release, grace_s)
+            self.stop_work(partial(self._release, suspends=suspends), grace_s)
 
     def deny(self, call: Call, exhausted: tuple[str, float], now: float) -> None:
         """Fail the run instead of executing an open `RunStep`, which its batch cannot pay for."""
@@ -166,11 +167,14 @@ class RunMachine(Run):
             self.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
         budget.fail(self, attempt.step, *exhausted)
 
-    def _release(self) -> None:
+    def _release(self, *, suspends: bool) -> None:
         self._is_drained = True
         self.record_late_costs()
-        if self.state.parked is None:
-            self.persist(RunParked((Wait("drained"),), self.now))
+        waits = self.state.parked
+        if waits is None:
+            self.persist(RunParked((Wait("suspended" if suspends else "drained"),), self.now))
+        elif suspends and not waits_only_for_humans(waits):
+            self.persist(RunParked((*waits, Wait("suspended")), self.now))
 
     def _run_deferred(self) -> None:
         actions = self.deferred

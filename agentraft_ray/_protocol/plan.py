@@ -21,6 +21,7 @@ from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
 __all__ = [
+    "UNNAMED",
     "BudgetSpec",
     "Plan",
     "PlanSpec",
@@ -33,6 +34,10 @@ __all__ = [
     "stage_with_new_voters",
 ]
 
+UNNAMED = "pipeline"
+"""The name of a pipeline that was not given one."""
+
+_APPROVALS = (False, "by_output", True)  # The values of `needs_approval`, weakest first.
 _MAX_LISTED_STEPS = 10
 # Step names can come from models, and `int` rejects some Unicode digits and very long numbers.
 _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
@@ -100,6 +105,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         model: The only model of a prompt that generates text, or "". See `Step.only_model`. The
             fingerprint omits it.
         prompt_id: See `Prompt.id`, or "". The fingerprint omits it.
+        judges: The number of the step's judges, including the pipeline's, or 0 in a log of 0.7.
+            The fingerprint omits it.
     """
 
     name: str
@@ -127,10 +134,31 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     check_names: tuple[str, ...] = ()
     model: str = ""
     prompt_id: str = ""
+    judges: int = 0
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
         return self.output_keys not in ("", output_keys)
+
+    def with_limits(self, earlier: StepSpec) -> StepSpec:
+        """Return a copy with the limits and voters of `earlier`, and the approvals of both."""
+        needs_approval = max(self.needs_approval, earlier.needs_approval, key=_APPROVALS.index)
+        # The retries of a vote are its stages. Only a step that a release has added can change it.
+        limits = earlier if earlier.vote == self.vote else self
+        return replace(
+            self,
+            max_retries=limits.max_retries,
+            max_errors=limits.max_errors,
+            timeout_s=limits.timeout_s,
+            voters=limits.voters,
+            approve_before=self.approve_before or earlier.approve_before,
+            needs_approval=needs_approval,
+        )
+
+    @property
+    def vote(self) -> tuple[int, int, bool]:
+        """The margin, the number of samples, and whether voters other than first stages exist."""
+        return self.vote_margin, self.max_samples, bool(self.voters and not self.model)
 
     @property
     def votes(self) -> bool:
@@ -262,11 +290,10 @@ class Plan:
         self._index = {step.name: k for k, step in enumerate(spec.block)}
         self._children = _invert(spec.block)
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
-        goals = [digest(step.goal.encode()) for step in spec.block]
         self.standards = tuple(
-            zip(goals, self._policy_digests(spec.policies.verifier), strict=True)
+            (digest(step.goal.encode()), self.policy_digest(k, spec.policies.verifier))
+            for k, step in enumerate(spec.block)
         )
-        self._policy_digest_cache: dict[str, tuple[bytes, ...]] = {}
 
     def within(self, budget: BudgetSpec) -> Plan:
         """Return a copy of the plan with another budget and the same fingerprint."""
@@ -310,8 +337,78 @@ class Plan:
         return self._checks[index % self.width]
 
     def continues(self, admitted: Plan) -> bool:
-        """Return True if this plan may continue a run. It may have changed and further checks."""
+        """Return True if this plan equals `admitted`, apart from edited and further checks."""
         return self.fingerprint == admitted.fingerprint and not self.lacking_checks(admitted)
+
+    def is_release_of(self, other: Plan) -> bool:
+        """Return True if both plans have one fingerprint, or one name that the user has given."""
+        return self.fingerprint == other.fingerprint or self.spec.name == other.spec.name != UNNAMED
+
+    def find_losses(self, submitted: Plan) -> list[str]:
+        """Describe each step, dependency, vote, check and judge that only `submitted` has."""
+        is_repeated = self.spec.repeats > 1 or submitted.spec.repeats > 1
+        if is_repeated and (self.width, self.size) != (submitted.width, submitted.size):
+            return ["the repeated steps differ"]
+        lacking_checks = self.lacking_checks(submitted)
+        losses = []
+        for old, step in enumerate(submitted.spec.block):
+            new = self._index.get(step.name)
+            if new is None:
+                losses.append(f"step {step.name!r} was removed")
+                continue
+            for parent in step.parents:
+                name = submitted.step(parent).name
+                if name in self._index and not self.depends_on(new, self._index[name]):
+                    losses.append(f"step {step.name!r} no longer depends on {name!r}")
+            if self.step(new).vote != step.vote:
+                losses.append(f"step {step.name!r} has another `vote`")
+            if checks := lacking_checks.get(step.name):
+                losses.append(f"step {step.name!r} lacks the `verifier` {', '.join(checks)}")
+            counts = zip(self._count_judges(new), submitted._count_judges(old), strict=True)
+            if any(now < before for now, before in counts):
+                losses.append(f"step {step.name!r} has lost a judge")
+        return losses
+
+    def _count_judges(self, index: int) -> tuple[int, bool, bool]:
+        """Return `StepSpec.judges`, and whether the pipeline and the step itself have a judge."""
+        step = self.step(index)
+        own = self.policies.step_verifiers
+        has_general = bool(self.policies.verifier) and step.criticality != "low"
+        return step.judges, has_general, bool(own and own[index])
+
+    def describe_change(self, index: int, new: Plan) -> str:
+        """Describe how another plan changes the identity of a step, or return ""."""
+        new_index = new.index_of(self.name(index))
+        if new_index is None:
+            return "was removed"
+        if new_index != index:
+            return "has another position"
+        before = self.step(index)
+        after = new.step(index)
+        if self.parents(index) != new.parents(index):
+            return "has other dependencies (`after`)"
+        if before.version != after.version:
+            return "has another `version`"
+        if before.vote != after.vote:
+            return "has another `vote`"
+        if before.output_schema != after.output_schema or before.had_other_keys(after.output_keys):
+            return "has another output type"
+        if after.approve_before and not before.approve_before:
+            return "has gained `approve_before`"
+        return ""
+
+    def with_limits(self, run_plan: Plan) -> Plan:
+        """Return a copy of the plan with the limits, voters and approvals that a run has."""
+        known = {step.name: step for step in run_plan.spec.block}
+        block = tuple(step.with_limits(known.get(step.name, step)) for step in self.spec.block)
+        policies = replace(
+            run_plan.policies,
+            verifier=self.policies.verifier,
+            step_verifiers=self.policies.step_verifiers,
+            checks=self.policies.checks,
+            verifier_timeout_s=self.policies.verifier_timeout_s,
+        )
+        return plan_of(replace(self.spec, block=block, policies=policies))
 
     def lacking_checks(self, admitted: Plan) -> dict[str, list[str]]:
         """Return the names of the checks that only `admitted` has, by the name of their step."""
@@ -331,20 +428,12 @@ class Plan:
         The policy consists of the judges, the criticality and the output schema. `verifier` is
         the identity of the pipeline's verifier.
         """
-        if verifier not in self._policy_digest_cache:
-            self._policy_digest_cache[verifier] = self._policy_digests(verifier)
-        return self._policy_digest_cache[verifier][index % self.width]
-
-    def _policy_digests(self, verifier: str) -> tuple[bytes, ...]:
-        own = self.policies.step_verifiers or ("",) * self.width
-        parts = [
-            (verifier, step.criticality, step.output_schema, own[k])
-            for k, step in enumerate(self._block)
-        ]
-        return tuple(
-            digest_of_parts(*(part.encode() for part in (four if four[-1] else four[:-1])))
-            for four in parts
-        )
+        step = self.step(index)
+        parts = [verifier, step.criticality, step.output_schema]
+        own = self.policies.step_verifiers
+        if own and own[index % self.width]:
+            parts.append(own[index % self.width])
+        return digest_of_parts(*map(str.encode, parts))
 
     def scope(self, index: int) -> str:
         """Return the name of the step's circuit breaker, shared by all runs and all repeats."""
@@ -410,6 +499,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "check_names": (),
         "model": "",
         "prompt_id": "",
+        "judges": 0,
     }
     policies = Policies(
         verifier=spec.policies.verifier,

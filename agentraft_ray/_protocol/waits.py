@@ -7,12 +7,19 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from agentraft_ray._protocol.command_types import Answer, Approve, Pick, ReviewCommand
 from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.effect_answers import selection_problem
 from agentraft_ray._protocol.messages import WaitEntry
-from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
+from agentraft_ray._protocol.records import (
+    HumanDecision,
+    Question,
+    Wait,
+    WaitCause,
+    waits_only_for_humans,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
@@ -31,6 +38,7 @@ DECISION_OF: dict[str, DecisionKind] = {
 """The decision behind each kind of command. The log records where an accepted value came from."""
 NO_EFFECTS = "only the answers 'same' and 'undone' take effects."
 WaitSubject = Literal["output", "running", "question", "entity", "failure", "result"]
+_KINDS = {"question": "answer", "entity": "entity"}  # The other subjects need an approval.
 
 
 class OpenWait(NamedTuple):
@@ -85,6 +93,25 @@ def open_waits(state: RunState, *, with_stopped: bool = False) -> list[OpenWait]
     steps = [step for step in sorted(state.ready) if with_stopped or not state.is_stopped(step)]
     waits = [wait for step in steps for wait in _waits_of_step(state, step)]
     return [wait for wait in waits if ended is None or wait.about == "output"]
+
+
+def identify_waits(state: RunState) -> tuple[Wait, ...]:
+    """Return the waits of a waiting run with their ids. Each question gets a wait of its own."""
+    found = []
+    for wait in state.parked or ():
+        step = state.plan.index_of(wait.step)
+        if wait.children or step is None or not waits_only_for_humans([wait]):
+            found.append(wait)
+            continue
+        identified = [
+            replace(wait, id=it.id, message=it.question.text)
+            if it.about == "question"
+            else replace(wait, id=it.id)
+            for it in _waits_of_step(state, step)
+            if _KINDS.get(it.about, "approval") == wait.kind
+        ]
+        found += identified or [wait]
+    return tuple(found)
 
 
 def correctable(state: RunState) -> OpenWait | None:

@@ -98,6 +98,11 @@ def is_batch_run(run_id: str) -> bool:
     return _BATCH_RUN_ID.match(run_id) is not None
 
 
+def is_single_run(run_id: str) -> bool:
+    """Return True if the id belongs neither to a batch nor to a child run."""
+    return not is_batch_run(run_id) and not CHILD_RUN_ID.fullmatch(run_id)
+
+
 def row_of_run(run_id: str) -> tuple[str, str] | None:
     """Return the batch's name and the row's key of a run for which `is_batch_run` holds."""
     found = _BATCH_RUN_ID.match(run_id)

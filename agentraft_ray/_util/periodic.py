@@ -16,6 +16,7 @@ async def repeat(
     name: str,
     retry_on: type[Exception] | tuple[type[Exception], ...] = (),
     wait_first: bool = False,
+    max_share: float = 1.0,
 ) -> None:
     """Call a function periodically until cancelled.
 
@@ -25,12 +26,18 @@ async def repeat(
         name: A verb phrase for warnings, such as "scale the worker groups".
         retry_on: The errors to log as warnings. Other errors end the loop.
         wait_first: Whether to wait before the first call too.
+        max_share: The share of the time that successful calls may take, from 0 to 1. A slow call
+            lengthens the next delay.
     """
     if wait_first:
         await asyncio.sleep(every_s)
+    loop = asyncio.get_running_loop()
     while True:
+        started = loop.time()
+        delay_s = every_s
         try:
             await work()
+            delay_s = max(every_s, (loop.time() - started) * (1 / max_share - 1))
         except retry_on as error:
             _log.warning("Could not %s; retrying in %g s: %s", name, every_s, error)
-        await asyncio.sleep(every_s)
+        await asyncio.sleep(delay_s)

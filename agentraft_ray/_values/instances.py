@@ -744,6 +744,8 @@ def check_stored_fields(
 ) -> None:
     """Log a warning if a class has fields that the result of an earlier `Splitter` lacks.
 
+    New fields whose default is None are always accepted.
+
     Raises:
         TypeMismatch: `is_exact` is set, or such a field may be a stored field under a new name.
     """
@@ -753,9 +755,17 @@ def check_stored_fields(
         return
     # The SDKs keep the fields that their servers send before they declare them.
     gone = [] if is_from_sdk(kind.__module__) else sorted(stored.keys() - declared)
+    family = family_of(kind)
+    assert family is not None
+    # None states nothing that a verifier should have seen.
+    if not gone and all(family.constant(kind, field) is None for field in added):
+        return
     if is_exact or gone:
+        lacks = f"the stored {name} lacks this field"
+        if not gone:
+            lacks += " (a new field must have the default None)"
         raise TypeMismatch(
-            *((f".{field}", f"the stored {name} lacks this field") for field in sorted(added)),
+            *((f".{field}", lacks) for field in sorted(added)),
             *((f".{field}", f"{name} no longer has this field") for field in gone),
         )
     _log.warning("A recorded %s lacks the fields %s, which get defaults.", name, sorted(added))

@@ -35,6 +35,7 @@ __all__ = [
     "check_distinct",
     "check_ids",
     "check_names",
+    "count_judges",
     "judges_identity",
     "step_check_ids",
 ]
@@ -87,9 +88,18 @@ def check_names(step: Step, general: Verifier) -> tuple[str, ...]:
     from agentraft_ray.verifier.rules import RulesVerifier  # noqa: PLC0415 - slow import
 
     default = RulesVerifier().identity
-    own = _own_verifier(step)
-    leaves = [*leaves_of(general), *(leaves_of(own) if own else ())]
+    leaves = _list_leaves(step, general)
     return tuple(sorted(it.name for it in leaves if not it.is_judge and it.identity != default))
+
+
+def count_judges(step: Step, general: Verifier) -> int:
+    """Return the number of a step's judges at any depth."""
+    return sum(leaf.is_judge for leaf in _list_leaves(step, general))
+
+
+def _list_leaves(step: Step, general: Verifier) -> list[Verifier]:
+    own = _own_verifier(step)
+    return [*leaves_of(general), *(leaves_of(own) if own else ())]
 
 
 def judges_identity(verifier: Verifier) -> str:

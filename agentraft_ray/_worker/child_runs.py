@@ -186,7 +186,7 @@ class _Coordinator(Protocol):
 
     async def result(self, run_id: str) -> RunResult: ...
 
-    async def reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
+    async def _reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
 
     async def cancel(self, run_id: str, *, by_parent: bool = False) -> None: ...
 
@@ -408,7 +408,7 @@ async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode
                 or result.error_fields.get("by_parent")
                 or batch_stop(result.error_fields)
             ):
-                await coordinator.reopen(run_id, budget=_limits(budget, result.cost.to_cost()))
+                await coordinator._reopen(run_id, budget=_limits(budget, result.cost.to_cost()))
             elif result.status not in ("running", "waiting"):
                 return result
             # The origin of a fork must not cancel a child that the fork is waiting for.

@@ -31,6 +31,7 @@ from agentraft_ray._worker.check_ids import (
     check_distinct,
     check_ids,
     check_names,
+    count_judges,
     judges_identity,
     step_check_ids,
 )
@@ -532,6 +533,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 check_names=check_names(step, verifier),
                 model=step.only_model,
                 prompt_id=step.prompt.id if step.prompt else "",
+                judges=count_judges(step, _general_for(step, verifier)),
             )
         )
         check_distinct(step, verifier, (*general_checks, *steps[-1].checks))

@@ -597,7 +597,7 @@ class BatchDriver:
         with contextlib.suppress(RunNotFound):  # This driver may be about to create the run.
             if await self._client.has_ended(run_id):
                 return
-            await self._client.check_pipeline_unchanged(run_id, self._coordinator.compiled)
+            await self._client.check_can_continue(run_id, self._coordinator.compiled)
         await self._table.update(work.entry.position, add)
 
     async def _execute(self, work: _Work) -> None:

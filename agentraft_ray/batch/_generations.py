@@ -197,7 +197,7 @@ class Generations:
             return
         try:
             await self.coordinator.connection.check_code()
-            await self.coordinator.client.check_pipeline_unchanged(
+            await self.coordinator.client.check_can_continue(
                 state.run_id, self.coordinator.compiled, even_finished=True
             )
             await reopen(

@@ -16,9 +16,10 @@ from typing import Self
 
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._engine.observers import logged_events
-from agentraft_ray._engine.recovery import changed_pipeline, check_outputs_readable
+from agentraft_ray._engine.recovery import check_outputs_readable
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import Rerun, abbreviated
+from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits, RunResult, result_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
@@ -88,11 +89,11 @@ from agentraft_ray.client._views import (
 )
 from agentraft_ray.errors import (
     AgentRaftError,
-    FingerprintMismatch,
     InvalidConfig,
     RunExpired,
     RunIdConflict,
     RunNotFound,
+    WaitEnded,
 )
 from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
@@ -207,7 +208,7 @@ class Client(DecisionVerbs):
         """Return True if the run has finished, even if its log has expired."""
         return (await self.logs.meta(check_run_id(run_id))).status == "finished"
 
-    async def check_pipeline_unchanged(
+    async def check_can_continue(
         self, run_id: str, compiled: CompiledPipeline, *, even_finished: bool = False
     ) -> None:
         """Check that a pipeline can continue a run.
@@ -219,15 +220,15 @@ class Client(DecisionVerbs):
                 its result is read from the log.
 
         Raises:
-            FingerprintMismatch: The run was submitted with another pipeline, or has outputs that
-                this pipeline cannot read.
+            FingerprintMismatch: The pipeline is no valid release of the run's pipeline, or cannot
+                read the run's outputs.
         """
-        admitted = await self.logs.admitted_plan(check_run_id(run_id))
+        await self.logs.admitted(check_run_id(run_id))
         if not even_finished and await self.has_ended(run_id):
             return
-        if not compiled.plan.continues(admitted):
-            error = changed_pipeline(admitted, compiled.plan)
-            raise FingerprintMismatch(f"run {run_id}: {error}", run_id=run_id, **error.fields)
+        state = await self.logs.fold(run_id)
+        if refusal := find_refusal(state, compiled.plan, is_requested=True):
+            raise refusal.as_error(run_id)
         await check_outputs_readable(self.logs, run_id, compiled)
 
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
@@ -327,7 +328,8 @@ class Client(DecisionVerbs):
         Raises:
             LogCorrupted: The run's log is damaged.
         """
-        return await timeline(self.logs, check_run_id(run_id), start, count)
+        plan = (await self._state(run_id)).plan  # Reached steps keep their positions in a release.
+        return await timeline(self.logs, run_id, plan, start, count)
 
     async def output(
         self,
@@ -518,15 +520,14 @@ class Client(DecisionVerbs):
             wait_id: The id that the wait must have, or "" for the current wait.
 
         Raises:
-            WaitEnded: The wait `wait_id` has ended.
-            AgentRaftError: The step is not waiting.
+            WaitEnded: The step is not waiting, or the wait `wait_id` has ended.
         """
         run = await RunDecisions.read(self.logs, run_id, self._folds)
         _index_of(run.state, step)
         for wait in [wait_view(run.state, run.wait(wait_id))] if wait_id else waits_of(run.state):
             if wait.step == step and wait.about in ("output", "running", "failure"):
                 return wait
-        raise AgentRaftError(
+        raise WaitEnded(
             f"run {run_id} has finished; there is nothing left to decide"
             if run.state.finished is not None
             else f"run {run_id}: step {step!r} is not waiting for approval. Check its status.",
@@ -543,15 +544,16 @@ class Client(DecisionVerbs):
             wait_id: The id that the wait must have, or "" for any wait.
 
         Raises:
-            WaitEnded: The wait `wait_id` has ended.
-            AgentRaftError: The step is not waiting.
+            WaitEnded: The step is not waiting, or the wait `wait_id` has ended.
         """
         places = {(run_id, step)}
         for parked in (await self._state(run_id)).parked or ():
             if parked.step == step:
                 places.update(parked.children)
         for wait in await self.waits(run_id):
-            if (wait.run_id, wait.step) in places and wait_id in ("", wait.id):
+            # A parent lists the waits of its children only while it is waiting itself.
+            is_in_child = wait.run_id != run_id and wait.id == wait_id
+            if is_in_child or ((wait.run_id, wait.step) in places and wait_id in ("", wait.id)):
                 return wait
         return await self.wait_at(run_id, step, wait_id)
 
@@ -563,15 +565,17 @@ class Client(DecisionVerbs):
             question: The text or the wait id of the question, if there are several.
 
         Raises:
-            AgentRaftError: No question or more than one question matches.
+            WaitEnded: No open question matches.
+            AgentRaftError: Several questions match.
         """
         asked = [wait for wait in await self.waits(run_id) if wait.about == "question"]
         found = [wait for wait in asked if question in ("", wait.id, wait.question)]
         found = [wait for wait in found if wait.run_id == run_id] or found
         if not found:
-            raise AgentRaftError(
+            raise WaitEnded(
                 f"run {run_id} has no {'matching ' if asked else ''}open question. Check the run's "
-                "status first."
+                "status first.",
+                run_id=run_id,
             )
         if len(found) > 1:
             texts = "; ".join(
@@ -726,10 +730,13 @@ class Client(DecisionVerbs):
         """
         await require_run(self.logs, check_run_id(run_id))
         await send_held(self.logs, run_id)
-        admitted = await self.logs.admitted_plan(run_id)
+        origin = await self.logs.fold(run_id)
+        changed = set[str]()
         if plan is None:
-            plan = admitted
+            plan = origin.plan.with_limits(origin.submitted_plan)
             plan.require_index(step, run_id)
+        else:
+            changed = _with_other_checks(origin, plan)
         wanted = check_new_run_id(new_id) if new_id else f"{run_id[:115]}-{uuid.uuid4().hex[:12]}"
         if undone:
             await mark_undone(self.logs, run_id, undone, by)
@@ -745,7 +752,7 @@ class Client(DecisionVerbs):
                     new_keys=new_keys,
                     by=by,
                     discard=discard,
-                    changed=_with_other_checks(admitted, plan),
+                    changed=changed,
                     reruns={step: Rerun.ALL},
                 )
             except RunIdConflict:
@@ -836,11 +843,12 @@ def _with_id(command: Command, command_id: str) -> Command:
     return command._replace(id=command_id) if command_id else command
 
 
-def _with_other_checks(admitted: Plan, plan: Plan) -> set[str]:
+def _with_other_checks(origin: RunState, plan: Plan) -> set[str]:
     """Return the steps whose outputs a fork cannot keep, because their own checks are new."""
-    earlier = {step.name: step.checks for step in admitted.spec.block}
-    return {
-        plan.name(at)
-        for at in range(plan.size)
-        if not {*plan.step(at).checks} <= {*earlier.get(plan.step(at).name, ())}
-    }
+    found = set()
+    for at in range(plan.size):
+        old = origin.plan.index_of(plan.name(at))
+        earlier = () if old is None else origin.output_checks(old)
+        if not {*plan.step(at).checks} <= {*earlier}:
+            found.add(plan.name(at))
+    return found

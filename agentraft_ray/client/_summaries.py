@@ -151,13 +151,14 @@ def _summary_of(
 ) -> RunSummary:
     status = status_of(meta)
     error = tail[0].error if tail and isinstance(tail[0], RunFinished) else None
+    steps = max(label.steps, committed or 0)  # A later release may have added steps.
     return RunSummary(
         run_id=run_id,
         pipeline=label.pipeline,
         goal=label.goal[:_MAX_GOAL_CHARS],
         status=status,
-        steps=label.steps,
-        committed=label.steps if status == "succeeded" else committed,
+        steps=steps,
+        committed=steps if status == "succeeded" else committed,
         waiting_for=tuple(map(abbreviated, _reasons(tail))) if status == "waiting" else (),
         error=_error_text(error),
         records=meta.index,

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from agentraft_ray.client._decisions import Decision
 from agentraft_ray.client._views import WaitView
-from agentraft_ray.errors import AgentRaftError, WaitEnded
+from agentraft_ray.errors import WaitEnded
 
 __all__ = ["DecisionVerbs", "Send"]
 
@@ -36,7 +36,7 @@ class DecisionVerbs(ABC):
 
     async def _decide_step(self, step: str, decision: Decision) -> None:
         async def send(client: _Client) -> None:
-            find = client.wait_under if decision.blame else client.wait_at
+            find = client.wait_under if decision.blame or decision.wait_id else client.wait_at
             wait = await find(decision.run_id, step, decision.wait_id)
             await client.decide(replace(decision, run_id=wait.run_id, wait_id=wait.id))
 
@@ -56,8 +56,8 @@ class DecisionVerbs(ABC):
         """Accept a value as the output of a step that waits for review, or let the step start.
 
         A value other than the waiting output must pass the step's type and verifier, or the step
-        waits again. A submitted run continues automatically. For other runs, call
-        `Coordinator.resume`.
+        waits again. The run continues automatically if a live coordinator has submitted it or has
+        called `Coordinator.resume_all`. Otherwise, call `Coordinator.resume`.
 
         Args:
             run_id: The id of the run.
@@ -67,10 +67,12 @@ class DecisionVerbs(ABC):
                 field, such as ``{"lines[2].price": 8}``. None removes a row of a list.
             by: The reviewer's name, for the log.
             note: The reason, which is required for an output that has not passed verification.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            wait_id: The id of the wait that was reviewed, from `RunResult.waits` or `WaitView.id`,
+                or "" for the current wait. With an id, the wait may belong to a child run.
 
         Raises:
-            AgentRaftError: The step is not waiting, or a reason or a disputed value is missing.
+            WaitEnded: The step is not waiting, or the wait was already decided.
+            AgentRaftError: A reason or a disputed value is missing.
         """
         decision = Decision(run_id, wait_id, "accept", value, fields=fields, by=by, note=note)
         await self._decide_step(step, decision)
@@ -105,11 +107,12 @@ class DecisionVerbs(ABC):
             blame: The earlier step whose output is wrong. It runs again with the note, which is
                 then required, and uses no retry. It may belong to a parent of the waiting run.
             remove_notes: The texts of earlier notes that no longer apply. See `ReviewItem.notes`.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            wait_id: The id of the wait that was reviewed, from `RunResult.waits` or `WaitView.id`,
+                or "" for the current wait. With an id, the wait may belong to a child run.
 
         Raises:
-            AgentRaftError: The step is not waiting, the wait has ended, or `blame` is not an
-                earlier step.
+            WaitEnded: The step is not waiting, or the wait was already decided.
+            AgentRaftError: `blame` is not an earlier step.
         """
         decision = Decision(
             run_id, wait_id, "reject", by=by, note=note, blame=blame, remove_notes=remove_notes
@@ -138,7 +141,8 @@ class DecisionVerbs(ABC):
             by: The name to record in the log.
 
         Raises:
-            AgentRaftError: The question is not open, or `answer` is not one of its options.
+            WaitEnded: The question is not open, or was already answered.
+            AgentRaftError: `answer` is not one of its options.
         """
 
         async def send(client: _Client) -> None:
@@ -161,13 +165,13 @@ class DecisionVerbs(ABC):
             by: The name to record in the logs of the runs that continue.
 
         Raises:
-            AgentRaftError: The run is not waiting for an unknown effect.
+            WaitEnded: The run is not waiting for an unknown effect.
         """
 
         async def send(client: _Client) -> None:
             waits = [wait for wait in await client.waits(run_id) if wait.about == "entity"]
             if not waits:
-                raise AgentRaftError(
+                raise WaitEnded(
                     f"run {run_id} is not waiting for the unknown effect of another run. Pass the "
                     "id of a run that waits for an entity.",
                     run_id=run_id,

@@ -25,9 +25,10 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from agentraft_ray._engine.connection import ManagerConnection, Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._protocol.plan import UNNAMED
 from agentraft_ray._result import RunResult, error_result
 from agentraft_ray._util.display import in_notebook
-from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray._util.identity import check_new_run_id, check_run_id, is_batch_run, is_single_run
 from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
@@ -37,7 +38,7 @@ from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.checkpoint._batches.table import checked_settings
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.checkpoint._log.run_log import run_id_of
-from agentraft_ray.client import CandidateView, Decision
+from agentraft_ray.client import CandidateView, Decision, OutputView
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._decisions import RunDecisions, send_held
 from agentraft_ray.client._verbs import DecisionVerbs, Send
@@ -135,8 +136,8 @@ class Coordinator(DecisionVerbs):
 
         An existing run resumes from its log. A finished run returns its result, and its events are
         sent again. If another coordinator owns the run, this call waits until the run ends or that
-        coordinator's lease expires. Cancelling the call suspends a run in this process, so that it
-        can be resumed later; a run on a cluster continues.
+        coordinator's lease expires. Cancelling the call suspends a run in this process until you
+        resume it or submit it again; a run on a cluster continues.
 
         Args:
             task: The task.
@@ -187,7 +188,8 @@ class Coordinator(DecisionVerbs):
     async def stream(self, task: Task, *, run_id: str | None = None) -> AsyncIterator[Event]:
         """Run a task and yield its events as they happen, starting with RUN_START.
 
-        Leaving the loop early has the same effect as cancelling `run`.
+        Leaving the loop early has the same effect as cancelling `run`. To watch a run without
+        affecting it, use `submit` and `follow`.
 
         Args:
             task: The task.
@@ -337,7 +339,8 @@ class Coordinator(DecisionVerbs):
         """Start a run in the background, and return as soon as it is stored.
 
         The run continues automatically when approvals arrive, and retries an unavailable verifier
-        every `Limits.verifier_park_retry_s` seconds.
+        every `Limits.verifier_park_retry_s` seconds. After this process has ended, a coordinator
+        that has called `resume_all` continues it.
 
         Args:
             task: The task.
@@ -352,27 +355,33 @@ class Coordinator(DecisionVerbs):
             self, run_id, await self.connection.submit(run_id, task, budget, self.on_event)
         )
 
-    async def recover(self, run_id: str) -> RunHandle:
-        """Resume an existing run in the background, like `submit`.
+    async def resume_all(self) -> None:
+        """Continue this pipeline's open runs in the background, from now until `close`.
 
-        A run that is waiting because it repeatedly crashed its coordinator, or because its log has
-        lost records, needs `resume` instead.
+        Call it when your service starts, in every replica. It takes each run that has work and no
+        owner, also if an earlier release of the pipeline submitted it. A run that only waits for
+        humans stays unclaimed. It continues immediately after a decision through this coordinator,
+        and within about two seconds after any other. The runs start with empty context variables.
+
+        A run whose caller has cancelled `run` or left `stream` stays suspended until `resume`, and
+        so does a run that waits for an operator. Batch rows continue with their batch. A run that
+        this release cannot continue is left unchanged, with one warning.
 
         Raises:
-            RunNotFound: There is no such run.
-            RunExpired: The run's log has expired.
-            FingerprintMismatch: The run was started with another pipeline.
+            InvalidConfig: The pipeline has no name.
+            StoreError: The store cannot be opened.
         """
-        await self.connection.check_code()
-        await self.connection.call(self.client.check_pipeline_unchanged(run_id, self.compiled))
-        return RunHandle(
-            self, run_id, await self.connection.submit(run_id, None, None, self.on_event)
-        )
+        if self.compiled.pipeline.name == UNNAMED:
+            raise InvalidConfig(
+                "The pipeline must have a name for resume_all, which recognizes the runs of "
+                'earlier releases by it. Write Pipeline(steps, name="...").'
+            )
+        await self.connection.resume_all(self.on_event)
 
     def handle(self, run_id: str) -> RunHandle:
         """Return a handle for an existing run, without resuming it.
 
-        Waiting for the handle's result resumes the run, like `recover`.
+        Waiting for the handle's result resumes the run in the background.
         """
         return RunHandle(self, check_run_id(run_id), None)
 
@@ -380,8 +389,17 @@ class Coordinator(DecisionVerbs):
         """Resume a run from its log until it finishes or has to wait.
 
         If the log has lost records that were acknowledged to this coordinator, the run waits with
-        the reason "rewound", and the next call continues it. This method raises the same errors as
-        `recover`.
+        the reason "rewound", and the next call continues it.
+
+        A later release of the run's pipeline may continue it, with edited goals, judges and checks
+        and with further steps. The steps that the run has reached must keep their names, positions,
+        dependencies, versions and output types.
+
+        Raises:
+            RunNotFound: There is no such run.
+            RunExpired: The run's log has expired.
+            FingerprintMismatch: This pipeline lacks a step, check or judge that the run was
+                submitted with, or has changed a step that it has reached. The run is unchanged.
         """
         result = await self.connection.run(check_run_id(run_id), None, None, self.on_event)
         return await self._with_held_decisions(result)
@@ -427,12 +445,14 @@ class Coordinator(DecisionVerbs):
                 dependents, and performs it again under a new idempotency key.
 
         Raises:
-            AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.
+            AgentRaftError: The run has succeeded, is running or is waiting. See also `resume`.
         """
-        await self.reopen(run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone)
+        await self._reopen(
+            run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone
+        )
         return await self.resume(run_id)
 
-    async def reopen(
+    async def _reopen(
         self,
         run_id: str,
         *,
@@ -442,19 +462,10 @@ class Coordinator(DecisionVerbs):
         discard: Discard = (),
         undone: Collection[str] = (),
     ) -> None:
-        """Prepare a `retry` without running it. The run then waits for `resume` or `recover`.
-
-        Args:
-            run_id: The id of the run.
-            budget: Higher limits for the run. Earlier spending still counts.
-            by: The name to record in the log.
-            fresh: See `retry`.
-            discard: See `retry`.
-            undone: See `retry`.
-        """
+        """Prepare a `retry` without running it. The run then waits for an owner."""
         await self.connection.check_code()
         await self.connection.call(
-            self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
+            self.client.check_can_continue(run_id, self.compiled, even_finished=True)
         )
         await self.connection.call(
             self.client.retry(
@@ -489,6 +500,41 @@ class Coordinator(DecisionVerbs):
             for event in batch:
                 yield event
 
+    async def follow(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:
+        """Yield a run's logged events, past and future, each once, until the run finishes.
+
+        Any process may be executing the run. Leaving the loop never affects the run, and a waiting
+        run does not end the loop.
+
+        Args:
+            run_id: The id of the run.
+            after: The id of the last known event. Only later events are yielded, so nothing is
+                missed after a reconnect.
+
+        Raises:
+            RunNotFound: There is no such run.
+            InvalidConfig: `after` belongs to another run.
+            LogRewound: The log ends before `after`.
+        """
+        events = self.connection.follow(check_run_id(run_id), after)
+        while batch := await self.connection.call(_take(events, 1)):
+            yield batch[0]
+
+    async def output(self, run_id: str, step: str) -> OutputView:
+        """Return a step's output that waits for review, or else its committed output.
+
+        A waiting output is not part of any `RunResult`, because it is not committed. For the wait
+        of a child run, pass the run id and the step in ``wait.children[-1]``.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+
+        Raises:
+            AgentRaftError: The step has no such output.
+        """
+        return await self.connection.call(self.client.output(run_id, step))
+
     async def decide(self, decision: Decision) -> None:
         """Decide a wait, for example with an edit of its output. See `Client.decide`.
 
@@ -499,7 +545,17 @@ class Coordinator(DecisionVerbs):
 
     async def _send(self, run_id: str, send: Send) -> None:
         await self.connection.call(send(self.client))
+        await self._wake(run_id)
+
+    async def _wake(self, run_id: str) -> None:
+        """Let a run, or its topmost ancestor, apply the command that it has just received."""
         await self.connection.changed(run_id)
+        if is_batch_run(run_id):
+            return
+        with contextlib.suppress(StoreError):  # The command is stored, so a scan will find it.
+            if not is_single_run(run_id):
+                run_id = [run_id, *await self.connection.call(self.client.ancestors(run_id))][-1]
+            await self.connection.wake(run_id)
 
     async def disputes(self, run_id: str, step: str) -> list[Dispute]:
         """Return the disputed fields of a vote that waits for review. Answer them with `accept`.
@@ -552,7 +608,7 @@ class Coordinator(DecisionVerbs):
             await correct(self.client, decision, self.compiled)
 
         await self.connection.call(write())
-        await self.connection.changed(run_id)
+        await self._wake(run_id)
 
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
         """Cancel a run of any pipeline. A finished run is left unchanged.
@@ -631,7 +687,8 @@ class Coordinator(DecisionVerbs):
     async def close(self) -> None:
         """Suspend the runs in this process, so that they can be resumed, and release the store.
 
-        A pending `run` call returns a waiting result. Runs on a cluster continue.
+        This also ends `resume_all`. Effects in progress get four seconds to finish. A pending `run`
+        call returns a waiting result. Runs on a cluster continue.
         """
         await self.connection.close()
 
@@ -677,7 +734,7 @@ def _for_run(
 class RunHandle:
     """A handle for a run that executes in the background.
 
-    Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`. Its
+    Obtain it from `Coordinator.submit` or `Coordinator.handle`. Its
     `accept`, `reject` and `answer` are those of the coordinator, without the `run_id` argument.
 
     Args:

@@ -11,44 +11,49 @@ import contextvars
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import Submitted
+from agentraft_ray._engine.connection import NO_OWNER, Submitted
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
-from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._engine.manager import SCAN_INTERVAL_S, RunManager, repeat_scan
 from agentraft_ray._engine.observers import EventHook, EventSequencer, Mirror
-from agentraft_ray._engine.recovery import changed_pipeline
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.messages import Announce
-from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import RunResult, complete, error_result, result_with
 from agentraft_ray._util.event_loop import run_sync_loop
+from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
+from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_runner import has_outlived_its_step
 from agentraft_ray.checkpoint._log.commands import budget_spec, end_unattended
 from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.checkpoint._log.run_log import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._subscriptions import follow
 from agentraft_ray.coordinator._coordinator import background_result
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
+    FingerprintMismatch,
     InvalidConfig,
     RunWaiting,
     StoreError,
 )
+from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.telemetry._tracing import current_trace
@@ -75,6 +80,10 @@ class _Host:
         self.callers = 0
         self.stop_notifying: Callable[[], None] = lambda: None
         self.has_no_callers = asyncio.Event()
+        self.watcher = LogWatcher(manager.store)  # It serves `follow`, and ends with its last user.
+        self.scanner: asyncio.Task[None] | None = None
+        self.scan_hook: EventHook | None = None
+        self.reminders: dict[str, asyncio.Handle] = {}  # The warnings of `wake`, by run id.
 
     def keep(self, run_id: str, caller: _BackgroundCaller) -> asyncio.Task[None]:
         """Add a background run, and return the task whose cancellation suspends all of them."""
@@ -103,6 +112,9 @@ class _Host:
         # Let new tasks start, because a task that is cancelled before it starts would not release
         # its run.
         await asyncio.sleep(0)
+        if self.scanner is not None:
+            self.scanner.cancel()
+            await asyncio.wait([self.scanner])
         if self._keeper is not None:
             if not self._keeper.cancelling():
                 self._keeper.cancel()
@@ -282,6 +294,11 @@ class _Caller:
     def is_cancelled(self) -> bool:
         return self._task is not None and self._task.cancelling() > 0
 
+    @property
+    def suspends_run(self) -> bool:
+        # A caller that has timed out may try again with a new run, which would repeat the effects.
+        return is_single_run(self._run_id)
+
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         if self._events is not None:
             self._events.attached(index, admitted)
@@ -331,6 +348,7 @@ class _BackgroundCaller(_Caller):
 
     __slots__ = ("work",)
     allows_unloading = True
+    suspends_run = False
 
     def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None) -> None:
         super().__init__(host, client, run_id, hook, _keep_following)
@@ -347,6 +365,12 @@ class _BackgroundCaller(_Caller):
         # release the run.
         await asyncio.sleep(0)
         return created
+
+    @property
+    def is_following(self) -> bool:
+        """Whether the manager still notifies this caller, or has given it the run's result."""
+        is_done = self.work is not None and self.work.done()
+        return not is_done and not isinstance(self._outcome, Exception)
 
     async def task(self) -> asyncio.Task[RunResult]:
         """Return the task that awaits the result. This works on any event loop."""
@@ -437,6 +461,7 @@ class LocalConnection:
         self._notify = notify
         self.notices = Notices()
         self._known = AcknowledgedLogs()
+        self._no_owner = ThrottledWarning()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
 
@@ -485,14 +510,75 @@ class LocalConnection:
         submission = self._submission(host, run_id, task, budget, in_background=True)
         created = False
         caller = host.background.get(run_id)
-        if caller is None or (caller.work is not None and caller.work.done()):
+        if caller is None or not caller.is_following:
             caller = _BackgroundCaller(host, self._client, run_id, hook)
             with _marking_run():
                 created = await caller.start(submission)
-        elif submission.task is not None:
+            return created, caller
+        if pending := host.manager.pending.get(run_id):
+            pending.is_adoption = False  # This caller also waits for another owner's result.
+        if submission.task is not None:
             # This raises RunIdConflict if the id belongs to another task.
             await self._client.logs.admit(run_id, submission.task, host.hosted.plan)
         return created, caller
+
+    async def resume_all(self, hook: EventHook | None) -> None:
+        """Start scanning for runs on the running event loop, unless a scan is active there."""
+        host = await self._open()
+        if host.scanner is None or host.scanner.done():
+            host.scan_hook = hook
+            host.scanner = asyncio.create_task(
+                self._keep_adopting(host), name="resume_all", context=contextvars.Context()
+            )
+
+    async def _keep_adopting(self, host: _Host) -> None:
+        owner = host.manager.owner
+        await retry(owner.enter, retry_on=StoreError, delays_s=[SCAN_INTERVAL_S])
+        try:
+            await repeat_scan(partial(self._adopt, host))
+        finally:
+            await owner.leave()
+
+    async def _adopt(self, host: _Host, run_ids: list[str] | None = None) -> None:
+        """Follow the runs that a scan finds. They receive this task's context variables."""
+        manager = host.manager
+        orphans = await manager.find_orphans(
+            [host.hosted], lambda run_id, _: is_single_run(run_id), run_ids=run_ids
+        )
+        for run_id in orphans:
+            if not manager.holds(run_id):
+                request = RunRequest(run_id, host.hosted, passive=True, is_adoption=True)
+                caller = _BackgroundCaller(host, self._client, run_id, host.scan_hook)
+                with _marking_run():
+                    await caller.start(request)
+
+    async def wake(self, run_id: str) -> None:
+        """Adopt a decided run if `resume_all` is active here, or warn if nothing will."""
+        host = await self._open()
+        if self.follows(run_id):
+            return
+        if host.scanner is not None:
+            await asyncio.create_task(self._adopt(host, [run_id]), context=contextvars.Context())
+            return
+        if any(other.host and other.host.scanner for other in self._loops.values()):
+            return
+        meta = await self._client.logs.meta(run_id)
+        owner = meta.token.owner
+        if meta.status == "finished":
+            return
+        if owner == host.manager.owner.id or not await self._client.store.lease_alive(owner):
+            # A caller that resumes the run immediately cancels the warning.
+            host.reminders[run_id] = host.loop.call_soon(self._remind, host, run_id)
+
+    def _remind(self, host: _Host, run_id: str) -> None:
+        host.reminders.pop(run_id, None)
+        self._no_owner.log(NO_OWNER, run_id)
+
+    async def follow(self, run_id: str, after: str | None) -> AsyncIterator[Event]:
+        """Yield the events of `Client.follow`. All followers on an event loop share one poller."""
+        host = await self._open()
+        async for event in follow(self._client.logs, host.watcher, run_id, after):
+            yield event
 
     def _submission(
         self,
@@ -503,6 +589,8 @@ class LocalConnection:
         *,
         in_background: bool,
     ) -> RunRequest[LocalPipeline]:
+        if reminder := host.reminders.pop(run_id, None):
+            reminder.cancel()
         if in_evaluation.get() and (
             self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore)
         ):
@@ -640,8 +728,10 @@ class LocalConnection:
             host.stop_notifying = notify_for(host, logs, self._notify)
         return host
 
-    async def _find_pipeline(self, admitted: Plan) -> LocalPipeline:
-        raise changed_pipeline(admitted, self._compiled.plan)
+    async def _find_pipeline(self, state: RunState) -> LocalPipeline:
+        raise FingerprintMismatch(
+            f"run {state.run_id} belongs to another pipeline.", run_id=state.run_id
+        )
 
 
 def _raise_if_error(response: bool | AgentRaftError) -> bool:

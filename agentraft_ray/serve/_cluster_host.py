@@ -6,7 +6,8 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from agentraft_ray._engine.definitions import definition_in
+from agentraft_ray._engine.manager import SCAN_INTERVAL_S
+from agentraft_ray._engine.manager.needs import Need, find_need
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -14,7 +15,6 @@ from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._cluster import Cluster
-from agentraft_ray.cluster._pipeline_references import keep
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
 from agentraft_ray.serve._services import (
@@ -38,33 +38,35 @@ class ClusterHost(Host):
         client: Client,
         pipelines: Mapping[str, CompiledPipeline],
         *,
-        adopt_s: float = 15.0,
+        adopt_s: float = SCAN_INTERVAL_S,
     ) -> None:
         super().__init__(client, pipelines, adopt_s)
         self._cluster = cluster
 
     async def _adopt(self) -> None:
-        fingerprints = [compiled.plan.fingerprint for compiled in self.pipelines.values()]
-        await self._cluster.background.wait(self._cluster.adopt(fingerprints))
+        pipelines = list(self.pipelines.values())
+        await self._cluster.background.wait(self._cluster.adopt(pipelines, with_rows=True))
 
     async def _submit(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
         return await self._cluster.background.wait(self._cluster.accept(compiled, run_id, task))
 
     async def resume(self, run_id: str) -> bool:
-        """Resume a run on the cluster."""
-        plan = await self.client.logs.admitted_plan(run_id)
-        # A run that a script started may have no stored definition, which the cluster needs.
-        if await definition_in(self.client.store, plan.definition_id) is None:
-            for compiled in self.pipelines.values():
-                if compiled.plan.continues(plan):
-                    await keep(self.client.store, compiled, plan)
-        await self._cluster.background.wait(self._cluster.wake(run_id))
+        """Resume a run on the cluster, with the served release of its pipeline if there is one."""
+        compiled = await self.find_release(run_id)
+        if compiled is None:
+            await self._cluster.background.wait(self._cluster.wake(run_id))
+        else:
+            await self._cluster.background.wait(self._cluster.restart(compiled, run_id))
         return True
 
     async def wake(self, run_id: str) -> None:
-        """Resume a run that has received a command, unless it has a live owner."""
-        meta = await self.client.logs.meta(run_id)
-        if meta.status != "finished" and not await self.client.store.lease_alive(meta.token.owner):
+        """Resume a run that has received a command, unless it has a live owner or is suspended."""
+        logs = self.client.logs
+        meta = await logs.meta(run_id)
+        if meta.status == "finished" or await logs.store.lease_alive(meta.token.owner):
+            return
+        state = await logs.fold(run_id)
+        if await find_need(logs, run_id, state.parked or (), state) is not Need.RESUME:
             await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:

@@ -16,10 +16,12 @@ from typing import Literal, Protocol
 from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import RunRequest
-from agentraft_ray._engine.manager import AtCapacity, RunManager
-from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._engine.manager import SCAN_INTERVAL_S, AtCapacity, RunManager, repeat_scan
+from agentraft_ray._engine.recovery import choose_pipeline, find_pipeline
+from agentraft_ray._protocol.releases import find_refusal
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._settings import ClusterSettings, cipher_of, store_of
-from agentraft_ray._util.identity import check_new_run_id
+from agentraft_ray._util.identity import check_new_run_id, is_batch_run
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -107,14 +109,17 @@ class Services:
         held = [
             one.command for one in (await HeldDecisions(logs).read()).values() if one.run_id == root
         ]
-        if compiled and await may_continue(logs, compiled, root, held):
-            return ""
+        if compiled:
+            state = await logs.fold(root)
+            if refusal := find_refusal(state, compiled.plan, is_requested=False):
+                return f"This server cannot continue the run: {refusal.changed}. {refusal.remedy}"
+            if await may_continue(logs, compiled, root, held):
+                return ""
         return await self.client.next_step(run_id)
 
     async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
         """Return the pipeline of a run without a parent, or None if this server cannot use it."""
-        served = {one.plan.fingerprint: one for one in self.host.pipelines.values()}
-        found = served.get((await self.client.logs.first_record(run_id)).fingerprint)
+        found = await self.host.find_release(run_id)
         with suppress(AgentRaftError):
             return found or (await self.continuer.pipeline_of(run_id) if self.continuer else None)
         return None
@@ -207,8 +212,8 @@ class BreakerView:
 class Host(ABC):
     """The component that executes a server's runs. Any method may raise StoreError.
 
-    `pipelines` maps names to the served pipelines. The host adopts their ownerless runs when it
-    opens, and then every `adopt_s` seconds, wherever those runs started.
+    `pipelines` maps names to the served pipelines. The host adopts their runs that have work and
+    no owner when it opens, and then every `adopt_s` seconds, wherever those runs started.
 
     Raises:
         InvalidConfig: Two different pipelines have the same fingerprint. A log identifies its
@@ -234,12 +239,7 @@ class Host(ABC):
     async def open(self) -> None:
         """Start adopting runs that have no owner."""
         if self.pipelines:
-            adopting = repeat(
-                self._adopt,
-                every_s=self._adopt_s,
-                retry_on=AgentRaftError,
-                name="resume runs without an owner",
-            )
+            adopting = repeat_scan(self._adopt, self._adopt_s)
             self._adopter = asyncio.create_task(adopting, name="adopting runs")
 
     async def close(self) -> None:
@@ -260,6 +260,18 @@ class Host(ABC):
                 "under [serve.pipelines] in agentraft.toml."
             )
         return await self._submit(self.pipelines[name], check_new_run_id(run_id), task)
+
+    async def find_release(self, run_id: str) -> CompiledPipeline | None:
+        """Return the served release of a run's pipeline, preferring one that can continue it."""
+        if not self.pipelines:
+            return None
+        served = self.pipelines.values()
+        state = await self.client.logs.fold(run_id)
+        submitted = state.submitted_plan
+        releases = [it for it in served if it.plan.is_release_of(submitted)]
+        if is_batch_run(run_id):  # A batch grades and corrects its rows with their own version.
+            releases = [it for it in served if it.plan.fingerprint == submitted.fingerprint]
+        return find_pipeline(state, served) or choose_pipeline(submitted, releases)
 
     @abstractmethod
     async def resume(self, run_id: str) -> bool:
@@ -289,7 +301,7 @@ class LocalHost(Host):
         pipelines: Mapping[str, CompiledPipeline],
         *,
         max_runs: int = 20_000,
-        adopt_s: float = 15.0,
+        adopt_s: float = SCAN_INTERVAL_S,
     ) -> None:
         super().__init__(client, pipelines, adopt_s)
         self._hosted = {
@@ -341,21 +353,19 @@ class LocalHost(Host):
 
     async def resume(self, run_id: str) -> bool:
         """Resume a run, or return False if its pipeline is not served here."""
-        if not self._hosted:
+        compiled = await self.find_release(run_id)
+        if compiled is None:
             return False
-        hosted = self._hosted.get((await self.client.logs.admitted_plan(run_id)).fingerprint)
-        if hosted is None:
-            return False
-        await self.client.check_pipeline_unchanged(run_id, hosted.compiled)
-        self._manager.recover([run_id], hosted, passive=True)
+        await self.client.check_can_continue(run_id, compiled)
+        self._manager.recover([run_id], self._hosted[compiled.plan.fingerprint], passive=True)
         return True
 
     async def wake(self, run_id: str) -> None:
-        """Deliver a run's pending commands, or resume the run if this host does not hold it."""
+        """Deliver a run's pending commands, or adopt the run if this host does not hold it."""
         if self._manager.holds(run_id):
             await self._manager.deliver([run_id])
-        else:
-            await self.resume(run_id)
+        elif self._hosted:
+            await self._manager.adopt_orphans(list(self._hosted.values()), run_ids=[run_id])
 
     async def breakers(self) -> list[BreakerView]:
         """Return the states of the served pipelines' breakers, open breakers first."""
@@ -369,11 +379,12 @@ class LocalHost(Host):
             now,
         )
 
-    async def _find(self, admitted: Plan) -> LocalPipeline:
-        hosted = self._hosted.get(admitted.fingerprint)
-        if hosted is None or not hosted.plan.continues(admitted):
+    async def _find(self, state: RunState) -> LocalPipeline:
+        hosted = find_pipeline(state, self._hosted.values())
+        if hosted is None:
             raise FingerprintMismatch(
-                f"this server does not have the run's version of pipeline {admitted.spec.name!r}"
+                f"this server does not have the run's version of pipeline {state.plan.spec.name!r}",
+                run_id=state.run_id,
             )
         return hosted
 
@@ -386,11 +397,8 @@ class LocalHost(Host):
         self._note(event.run_id, event.position)
 
     async def _adopt(self) -> None:
-        manager = self._manager
-        await manager.resume_lost()
-        await manager.adopt_orphans(
-            lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
-        )
+        await self._manager.resume_lost()
+        await self._manager.adopt_orphans(list(self._hosted.values()))
 
 
 def breaker_views(

@@ -123,7 +123,7 @@ class ServeSettings(LayeredSettings):
         description="The seconds for which a reviewer can undo a decision in the inbox.",
     )
     adopt_s: float = Field(
-        15.0,
+        2.0,
         gt=0,
         description="The interval in seconds at which runs without an owner are found and resumed.",
     )

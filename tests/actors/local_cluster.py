@@ -564,11 +564,9 @@ class LocalCluster:
     def actor(self, name: str) -> Any:
         return self.incarnations[name].actor
 
-    async def resume_all(self, name: str, fingerprints: list[bytes] | None = None) -> int:
-        """Call `resume_all` in the actor's incarnation, so its tasks end with the actor."""
-        count: int = await self.within(
-            self.incarnations[name], self.actor(name).resume_all(fingerprints)
-        )
+    async def resume_all(self, name: str) -> int:
+        """Call `take_over` in the actor's incarnation, so its tasks end with the actor."""
+        count: int = await self.within(self.incarnations[name], self.actor(name).take_over())
         return count
 
     def coordinator_of(self, run_id: str) -> str:

@@ -490,14 +490,18 @@ async def test_only_runs_of_the_given_pipelines_are_adopted(
         lost.kill(name, again=False)
     successor = await start(cluster_id="c2")
     actor = successor.actor(COORDINATOR)
-    actor.shards._lease_ttl_s = 0.0
+
+    async def scan() -> bool:
+        work = actor.adopt([offered.identity], 1)
+        return bool(await successor.within(successor.incarnations[COORDINATOR], work))
+
+    assert not await scan(), "the definition is not registered yet"
+    await successor.within(successor.incarnations[COORDINATOR], actor.register(offered.definition))
     if is_lease_alive:
-        assert await successor.resume_all(COORDINATOR, [offered.plan.fingerprint]) == 0
-        await actor.store.revoke_lease(owner)
-    else:
-        await successor.resume_all(COORDINATOR, [])
-        await actor.store.revoke_lease(owner)
-        await successor.resume_all(COORDINATOR, [offered.plan.fingerprint])
+        assert await scan()
+        assert not actor.manager.holds("offered")
+    await actor.store.revoke_lease(owner)
+    assert await scan()
     await until(lambda: "offered" in actor.manager.runs, "the run is adopted")
     assert not actor.manager.holds("foreign")
 

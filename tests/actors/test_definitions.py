@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.check_ids import check_ids
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors import hosting, pipelines
@@ -18,6 +20,7 @@ from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import FingerprintMismatch
 from agentraft_ray.pipeline import StepContext
@@ -78,6 +81,11 @@ def test_step_verifier_is_serialized_with_pipeline() -> None:
     assert found.verifier_of(0).name.endswith("+step:sum")
 
 
+def submitted_with(plan: Plan) -> RunState:
+    logs = RunLogs(InMemoryCheckpointStore())
+    return logs.admission("r", TaskRecord("Say it", b"", "r"), plan)[2]
+
+
 async def test_unused_pipelines_are_evicted_in_lru_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -92,7 +100,7 @@ async def test_unused_pipelines_are_evicted_in_lru_order(
     running = await host("running")
     plan, identities = running.plan, [(await host(word)).identity for word in ("one", "two")]
     assert loaded.use(identities[0]) is not None
-    assert (await loaded.find(plan)).identity == identities[0]
+    assert (await loaded.find(submitted_with(plan))).identity == identities[0]
     identities.append((await host("three")).identity)
     assert [loaded.definition(identity) is not None for identity in identities] == [
         True,
@@ -101,7 +109,7 @@ async def test_unused_pipelines_are_evicted_in_lru_order(
     ]
     assert loaded.definition(running.identity) == running.definition
     with pytest.raises(FingerprintMismatch, match="has no import path"):
-        await loaded.find(Plan(replace(plan.spec, name="another one")))
+        await loaded.find(submitted_with(Plan(replace(plan.spec, name="another one"))))
 
 
 async def test_large_pipelines_are_evicted_by_size(

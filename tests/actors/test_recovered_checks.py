@@ -39,7 +39,8 @@ async def loaded(pipelines: LoadedPipelines, pipeline: Pipeline) -> LoadedPipeli
 
 async def test_cluster_prefers_the_own_checks_and_never_drops_one() -> None:
     async with wrap(offers(20), store="memory") as coordinator:
-        admitted = coordinator.compiled.plan
+        await coordinator.run(Task("Offer", id="r"))
+        admitted = await coordinator.client.logs.fold("r")
     pipelines = LoadedPipelines(InMemoryCheckpointStore())
     await loaded(pipelines, offers(None))
     with pytest.raises(FingerprintMismatch):
@@ -61,4 +62,4 @@ async def test_stored_definition_has_the_own_checks() -> None:
     assert (await pipeline_of_run(logs, "strict")).pipeline is STRICT
     pipelines = LoadedPipelines(store)
     await loaded(pipelines, LAX)
-    assert (await pipelines.find(await logs.admitted_plan("strict"))).compiled.pipeline is STRICT
+    assert (await pipelines.find(await logs.fold("strict"))).compiled.pipeline is STRICT

@@ -775,8 +775,8 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     class Unreliable:
         background = run_sync_loop()
 
-        async def adopt(self, fingerprints: list[bytes]) -> int:
-            calls.append(fingerprints)
+        async def adopt(self, pipelines: list[object], *, with_rows: bool) -> None:
+            calls.append(pipelines)
             raise StoreUnavailable("unavailable", url="")
 
     offered = wrap(Pipeline([fresh]), store="memory")
@@ -784,7 +784,7 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     await host.open()
     await until(lambda: len(calls) >= 3, "three sweeps")
     await host.close()
-    assert calls[0] == [offered.compiled.plan.fingerprint]
+    assert calls[0] == [offered.compiled]
 
 
 def test_retention_variable_applies_together_with_other_limits(

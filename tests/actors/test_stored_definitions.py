@@ -23,8 +23,8 @@ async def from_command_line(store: InMemoryCheckpointStore) -> Pipeline:
 
 
 async def from_coordinator(store: InMemoryCheckpointStore) -> Pipeline:
-    plan = await Client(store).logs.admitted_plan("r")
-    return (await LoadedPipelines(store).find(plan)).compiled.pipeline
+    state = await Client(store).logs.fold("r")
+    return (await LoadedPipelines(store).find(state)).compiled.pipeline
 
 
 pytestmark = pytest.mark.parametrize("load", [from_command_line, from_coordinator])

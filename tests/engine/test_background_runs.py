@@ -1,4 +1,4 @@
-"""Tests of runs that a coordinator executes in the background after `submit` or `recover`."""
+"""Tests of runs that a coordinator executes in the background after `submit` or for a handle."""
 
 from __future__ import annotations
 
@@ -81,21 +81,22 @@ async def test_duplicate_submit_does_not_start_run_again() -> None:
     assert (await gated.client.audit("r")).owners == 1
 
 
-async def test_recovered_run_keeps_waiting_until_approved() -> None:
+async def test_awaited_run_keeps_waiting_until_approved() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
         before = await gated.store.read("r")
-        handle = await other.recover("r")
-        assert (await gated.store.read("r"))[: len(before)] == before
-        await gated.waiting("r")
+        result = asyncio.create_task(other.handle("r").result())
+        while not other.connection.follows("r"):
+            await asyncio.sleep(0)
+        assert await gated.store.read("r") == before
         await gated.client.accept("r", "publish")
-        assert (await handle.result()).success
+        assert (await result).success
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
 
 @pytest.mark.parametrize("kind", ["poisoned", "rewound"])
-async def test_recover_does_not_continue_run_waiting_for_operator(
+async def test_handle_does_not_continue_run_waiting_for_operator(
     kind: WaitKind,
 ) -> None:
     gated = Gated()
@@ -111,26 +112,30 @@ async def test_recover_does_not_continue_run_waiting_for_operator(
         await gated.park("r", kind)
         before = await gated.store.read("r")
         gated.store.metas = noting  # type: ignore[method-assign,assignment]
-        handle = await other.recover("r")
+        result = asyncio.create_task(other.handle("r").result())
         await asked.wait()
         assert await gated.store.read("r") == before
         assert (await coordinator.resume("r")).waiting_for == ("approval:publish",)
         await gated.client.accept("r", "publish")
-        assert (await handle.result()).success
+        assert (await result).success
 
 
-async def test_recovered_run_continues_after_operator_releases_it() -> None:
+async def test_awaited_run_continues_after_operator_releases_it() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
         await gated.park("r", "poisoned")
-        await other.recover("r")
+        result = asyncio.create_task(other.handle("r").result())
+        while not other.connection.follows("r"):
+            await asyncio.sleep(0)
         await gated.park("r", "drained")
         while (await gated.client.summary("r")).waiting_for != ("approval:publish",):
             await asyncio.sleep(0.005)
+        await gated.client.accept("r", "publish")
+        assert (await result).success
 
 
-async def test_run_interrupted_by_shutdown_continues_when_recovered() -> None:
+async def test_run_interrupted_by_shutdown_continues_when_awaited() -> None:
     gated = Gated()
     begun = asyncio.Event()
 
@@ -146,7 +151,7 @@ async def test_run_interrupted_by_shutdown_continues_when_recovered() -> None:
             await begun.wait()
         gated.calls.append(("", ""))
         async with wrap(pipeline, store=gated.store, limits=QUICK) as second:
-            assert (await (await second.recover("r")).result()).success
+            assert (await second.handle("r").result()).success
 
 
 async def test_handle_that_is_awaited_during_close_gives_a_waiting_result() -> None:

@@ -466,7 +466,7 @@ async def test_cancellation_keeps_an_undoable_decision(
     nest = parent_of if in_child else lambda step: step
     async with desk.wrap(nest(desk.step(WRONG, needs_approval=True))) as coordinator:
         await coordinator.run(TASK)
-        handle = await coordinator.recover("r")  # A live owner must not continue with the decision.
+        handle = await coordinator.submit(TASK)  # A live owner must not continue with the decision.
         [wait] = await desk.client.waits("r")
         await desk.client.decide(Decision(wait.run_id, wait.id, kind, by="ann", undo_s=3600))
         await handle.cancel()

@@ -305,5 +305,5 @@ async def test_handle_returns_the_result_of_a_retry(is_read_before: bool) -> Non
         if is_read_before:
             assert await handle.result() is await handle.result()
         await until(lambda: not coordinator.connection.follows("r"))
-        await coordinator.reopen("r")
+        await coordinator._reopen("r")
         assert (await handle.result()).output == "The work is done."

@@ -114,7 +114,7 @@ async def test_finished_run_returns_result_after_pipeline_changes() -> None:
     result = await coordinator(store, longer).run(TASK)
     assert (await coordinator(store, longer).resume("r")).output == result.output
     async with coordinator(store, longer) as server:
-        assert (await (await server.recover("r")).result()).output == result.output
+        assert (await server.handle("r").result()).output == result.output
     assert (result.output, [step.output for step in result.steps]) == (
         Offer(10.0),
         [3, Offer(10.0)],
@@ -160,7 +160,7 @@ async def test_resume_with_incompatible_output_type_leaves_run_unchanged() -> No
     await before.run(TASK)
     await before.accept("r", "mail")
     meta = await store.meta("r")
-    for call in (after.resume("r"), after.run(TASK), after.recover("r")):
+    for call in (after.resume("r"), after.run(TASK), after.handle("r").result()):
         with pytest.raises(FingerprintMismatch, match=r"'quote'.*Quote.*currency"):
             await call
     assert await store.meta("r") == meta

@@ -92,7 +92,7 @@ def test_retry_command_rejects_edited_code(joined: Cluster, module_directory: Pa
 ROUTES = {
     "retry": lambda coordinator: coordinator.retry("failed"),
     "resume": lambda coordinator: coordinator.resume("failed"),
-    "recover": lambda coordinator: coordinator.recover("failed"),
+    "resume_all": lambda coordinator: coordinator.resume_all(),
     "fork": lambda coordinator: coordinator.fork("failed", "divide"),
     "run": lambda coordinator: coordinator.run(Task("divide")),
     "submit": lambda coordinator: coordinator.submit(Task("divide")),

@@ -472,8 +472,8 @@ async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Pa
         failed = await coordinator.run(Task("Work"))
         assert failed.status == "failed"
         repaired.touch()
-        await coordinator.reopen(failed.run_id)
-        result = await (await coordinator.recover(failed.run_id)).result()
+        await coordinator._reopen(failed.run_id)
+        result = await coordinator.handle(failed.run_id).result()
     assert result.success
     assert result.output != os.getpid()
 

@@ -7,7 +7,8 @@ their followers.
 """
 
 from agentraft_ray._engine.manager.admission import AtCapacity
+from agentraft_ray._engine.manager.orphans import SCAN_INTERVAL_S, repeat_scan
 from agentraft_ray._engine.manager.run_manager import RunManager
 from agentraft_ray._engine.manager.tasks import OUTAGES
 
-__all__ = ["OUTAGES", "AtCapacity", "RunManager"]
+__all__ = ["OUTAGES", "SCAN_INTERVAL_S", "AtCapacity", "RunManager", "repeat_scan"]

@@ -19,8 +19,7 @@ from agentraft_ray.checkpoint._log.run_log import (
     AcknowledgedLogs,
     PendingSubmission,
     RunLogs,
-    conflict,
-    is_same,
+    find_conflict,
 )
 from agentraft_ray.checkpoint._run_store import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
@@ -91,16 +90,14 @@ class RunAdmitter(Generic[P]):
         if request.task is None or request.hosted is None:
             return None
         state = self._held.active[request.run_id].state
-        if is_same(request.task, state.task) and request.hosted.plan.continues(state.plan):
-            return None
-        return conflict(request.run_id, (state.task, state.plan), request.task, request.hosted.plan)
+        return find_conflict(state, request.task, request.hosted.plan)
 
     async def _admit(
         self, new: Sequence[tuple[int, RunRequest[P]]]
     ) -> dict[int, bool | AgentRaftError]:
         admissions = [self._admission(run_request) for _, run_request in new]
         lapses = self._owner.lapses
-        stored = await self._write_admissions(admissions)
+        stored = await self._write_admissions([request for _, request in new], admissions)
         answers: dict[int, bool | AgentRaftError] = {}
         # Start the newly created runs first, without awaiting in between. Otherwise a recovery
         # could advance one of them while the log of another run is being read.
@@ -151,7 +148,7 @@ class RunAdmitter(Generic[P]):
         )
 
     async def _write_admissions(
-        self, admissions: Sequence[PendingSubmission]
+        self, requests: Sequence[RunRequest[P]], admissions: Sequence[PendingSubmission]
     ) -> list[Admission | StoreError]:
         admitting = self._held.admitting
         new_runs = [admission.new for admission in admissions]
@@ -163,8 +160,9 @@ class RunAdmitter(Generic[P]):
             if not self._held.persistent:
                 with contextlib.suppress(AgentRaftError, TimeoutError):
                     async with asyncio.timeout(self._scheduler.drain_s):
-                        for admission in admissions:
-                            await self._parker.park_unconfirmed(admission.state)
+                        for request, admission in zip(requests, admissions, strict=True):
+                            suspends = any(it.suspends_run for it in request.followers())
+                            await self._parker.park_unconfirmed(admission.state, suspends=suspends)
             raise
         finally:
             for new in new_runs:

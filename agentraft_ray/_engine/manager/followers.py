@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Generic
 
 from agentraft_ray._engine.append_queue import AppendQueue
@@ -82,7 +83,11 @@ class RunFollowers(Generic[P]):
         if run is None or (run.is_draining and not self._scheduler.is_draining):
             self._restorer.add(
                 PendingRun(
-                    request.run_id, request.followers(), request.hosted, passive=request.passive
+                    request.run_id,
+                    request.followers(),
+                    request.hosted,
+                    passive=request.passive,
+                    is_adoption=request.is_adoption,
                 )
             )
         elif request.follower is not None:
@@ -108,16 +113,18 @@ class RunFollowers(Generic[P]):
     def release(self, run_id: str, follower: Follower) -> bool:
         """If this is a run's only follower, suspend the run gracefully and return True.
 
-        The follower is notified when the run has been released.
+        The follower is notified when the run has been released. See `Follower.suspends_run`.
         """
         pending = self._held.pending.get(run_id)
         run = self._held.active.get(run_id)
         if pending is not None and list(pending.followers) == [follower]:
             pending.is_released = True
+            pending.is_suspended = follower.suspends_run
             pending.wake()
             return True
         if run is not None and list(run.followers) == [follower]:
-            self._appends.after(self._scheduler.release, run)
+            run.is_suspended = follower.suspends_run
+            self._appends.after(partial(self._scheduler.release, suspends=run.is_suspended), run)
             return True
         return False
 
@@ -145,7 +152,8 @@ class RunFollowers(Generic[P]):
                 self._restorer.remove_unloaded(run_id)
 
     def _drop_if_unfollowed(self, run: ManagedRun[P]) -> None:
-        if not run.followers and not self._held.persistent:
+        # A suspension must reach the log even if its caller is cancelled a second time.
+        if not run.followers and not self._held.persistent and not run.is_suspended:
             self._scheduler.drop(run)
             self._restorer.left(run)
 

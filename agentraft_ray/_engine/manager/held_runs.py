@@ -46,6 +46,8 @@ class HeldRuns(Generic[P]):
         self.admitting: dict[str, int] = {}  # the number of submissions in flight, by run id
         # The reason why a run's pipeline is unavailable, by run id.
         self.stuck: OrderedDict[str, str] = OrderedDict()
+        # The identities of the pipelines whose adoption of a run has failed, by run id.
+        self.refusals: dict[str, set[bytes]] = {}
         # Runs that ended recently. See `OrphanFinder.resume_lost`.
         self.ended: OrderedDict[str, None] = OrderedDict()
         # Runs whose creation may have been written. Kept separately, so that the many ended runs do

@@ -34,7 +34,7 @@ class RunParker(Generic[P]):
         self._tasks = tasks
         self._held = held
 
-    async def park_unconfirmed(self, admitted: RunState) -> None:
+    async def park_unconfirmed(self, admitted: RunState, *, suspends: bool) -> None:
         """Mark a run as waiting for an owner after the call that submitted it was cancelled.
 
         The store may still create the run under this manager's lease, which would keep other owners
@@ -52,7 +52,7 @@ class RunParker(Generic[P]):
             and run_id not in self._held.unloaded
         ):
             machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
-            machine.drain(self._scheduler.clock())
+            machine.drain(self._scheduler.clock(), suspends=suspends)
             if (ready := machine.take_ready()) is not None:
                 await self._logs.store.append(append_entry(run_id, ready, logs.cipher))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import random
 from collections.abc import Callable, Iterable
+from contextvars import Context
 from typing import Any, Generic, NamedTuple
 
 from agentraft_ray._engine.managed_run import (
@@ -19,13 +19,14 @@ from agentraft_ray._engine.managed_run import (
     UnloadedRun,
 )
 from agentraft_ray._engine.manager.held_runs import HeldRuns
+from agentraft_ray._engine.manager.needs import Need, find_need
 from agentraft_ray._engine.manager.parking import RunParker
 from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import OUTAGES, BackgroundTasks
 from agentraft_ray._engine.recovery import Recovery, check_outputs_readable
 from agentraft_ray._engine.scheduler import Scheduler
-from agentraft_ray._protocol.plan import Plan, plan_of
-from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
+from agentraft_ray._protocol.records import needs_operator
+from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits
 from agentraft_ray._util.identity import OwnerToken
@@ -34,21 +35,23 @@ from agentraft_ray.checkpoint._log.lineage import is_withdrawn
 from agentraft_ray.checkpoint._log.log_watcher import Condition, LogWatcher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import Acknowledged, RunLogs
-from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, RunMeta
+from agentraft_ray.checkpoint._run_store import AnswerKind, RunMeta
 from agentraft_ray.errors import (
     FingerprintMismatch,
+    LogCorrupted,
     LogRewound,
     OwnershipLost,
     RunExpired,
     RunNotFound,
     RunWaiting,
 )
-from agentraft_ray.telemetry._tracing import RunTrace, traced
+from agentraft_ray.telemetry._tracing import traced
 
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_RECOVERIES = 64  # The number of logs that are read concurrently.
 _CLAIM_PAUSE_S = 0.05
+_LASTING = (FingerprintMismatch, LogCorrupted)  # Another adoption would fail in the same way.
 
 
 class _Watch(NamedTuple):
@@ -89,14 +92,21 @@ class RunRestorer(Generic[P]):
         self._has_watched = False
 
     def recover(
-        self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False
+        self,
+        run_ids: Iterable[str],
+        hosted: P | None = None,
+        *,
+        passive: bool = False,
+        is_adoption: bool = False,
     ) -> int:
         """Restore runs as soon as this manager can own them, and return how many are new to it.
 
-        See `RunRequest` for `passive`.
+        The runs start with empty context variables. See `RunRequest` for the options.
         """
         return sum(
-            self.add(PendingRun(run_id, {}, hosted, passive=passive))
+            self.add(
+                PendingRun(run_id, {}, hosted, Context(), passive=passive, is_adoption=is_adoption)
+            )
             for run_id in run_ids
             if run_id not in self._held.active and run_id not in self._held.unloaded
         )
@@ -146,6 +156,7 @@ class RunRestorer(Generic[P]):
             rewound,
             passive,
             is_released=run.is_draining,
+            is_suspended=run.is_suspended,
         )
         self._add_again(pending, run.hosted)
 
@@ -161,9 +172,11 @@ class RunRestorer(Generic[P]):
         self.reload(new.run_id)
         pending = self._held.pending.setdefault(new.run_id, new)
         if pending is not new:
-            pending.hosted = pending.hosted or new.hosted
+            if new.hosted is not None and (pending.hosted is None or not new.passive):
+                pending.hosted = new.hosted
             pending.rewound = pending.rewound or new.rewound
             pending.is_released = pending.is_released and new.is_released
+            pending.is_adoption = pending.is_adoption and new.is_adoption
             for follower, listens in new.followers.items():
                 pending.followers[follower] = listens or pending.followers.get(follower, False)
             if pending.passive and not new.passive:
@@ -206,7 +219,8 @@ class RunRestorer(Generic[P]):
             except FingerprintMismatch as error:
                 # If the pipelines differ, a follower has supplied another pipeline in the meantime.
                 if pending.hosted is hosted:
-                    self._held.note(self._held.stuck, run_id, str(error))
+                    if not pending.is_adoption:
+                        self._held.note(self._held.stuck, run_id, str(error))
                     self.give_up(pending, error)
             except Exception as error:  # noqa: BLE001 - reported to the followers
                 if (
@@ -257,7 +271,10 @@ class RunRestorer(Generic[P]):
         run_id = pending.run_id
         meta = await self._logs.meta(run_id)
         if meta.status == "finished":
-            await self._report_from_log(pending, meta)
+            if pending.is_adoption:
+                self._leave_to_owner(pending)
+            else:
+                await self._report_from_log(pending, meta)
             return None
         if pending.is_released or (self._scheduler.is_draining and self._held.persistent):
             self.give_up(pending, self._held.closed_error(run_id))
@@ -272,29 +289,41 @@ class RunRestorer(Generic[P]):
         admitted = await self._logs.admitted(run_id)
         if self._enters_service(pending):
             self._recovery.forget_earlier_run(run_id, admitted.at)
-        hosted = await self._pipeline_for(pending, plan_of(admitted.plan))
-        pending.rewound = pending.rewound or self._recovery.lost(run_id, meta)
+        commits = self._starter.new_commits()
+        state, rewound = await self._recovery.read(
+            run_id, None if commits is None else _noting(commits)
+        )
+        if state.finished is not None:
+            return None
+        hosted = await self._pipeline_for(pending, state)
+        pending.rewound = pending.rewound or self._recovery.lost(run_id, meta) or rewound
         if (
             pending.passive
             and not pending.rewound
-            and (watch := await self._reason_to_yield(pending, meta)) is not None
+            and (watch := await self._reason_to_yield(pending, state)) is not None
         ):
             return watch
         trace = traced(hosted.plan, run_id, admitted.trace)
         lapses = self._owner.lapses
-        code = hosted.owner_code(run_id)
-        answer = await self._recovery.claim(run_id, meta, trace, code)
+        # If the reply is lost, the next attempt needs this pipeline, because the claim may stand.
+        pending.hosted = pending.hosted or hosted
+        answer = await self._recovery.claim(state, meta, hosted, trace)
         if answer.kind is AnswerKind.LEASED:
             return self._wait_for_owner(pending, answer.token.owner)
         if answer.kind is AnswerKind.FOREIGN:
             raise self._logs.foreign_key_error(run_id)
-        if answer.kind is AnswerKind.APPENDED:
-            await self._start_claimed(pending, hosted, answer, trace, lapses)
-        else:
+        if answer.kind is not AnswerKind.APPENDED:
             await asyncio.sleep(_CLAIM_PAUSE_S * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+            return None
+        commands = await self._logs.store.inbox(run_id)
+        # After a lapse, another owner may have claimed the run.
+        if self._owner.lapses == lapses:
+            del self._held.pending[run_id]
+            self._held.stuck.pop(run_id, None)
+            self._starter.start_restored(pending, hosted, state, commands, trace, commits)
         return None
 
-    async def _pipeline_for(self, pending: PendingRun[P], admitted: Plan) -> P:
+    async def _pipeline_for(self, pending: PendingRun[P], state: RunState) -> P:
         """Return the pipeline with which to resume a run.
 
         Raises:
@@ -302,55 +331,47 @@ class RunRestorer(Generic[P]):
         """
         hosted = pending.hosted
         run_id = pending.run_id
-        if hosted is None or not hosted.plan.continues(admitted):
+        refusal = None if hosted is None else find_refusal(state, hosted.plan, is_requested=True)
+        if hosted is None or refusal:
             try:
-                hosted = await self._find_pipeline(admitted)
-            except FingerprintMismatch as error:
-                raise FingerprintMismatch(
-                    f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
-                ) from error
+                hosted = await self._find_pipeline(state)
+            except FingerprintMismatch:
+                if refusal is None:
+                    raise
+                raise refusal.as_error(run_id) from None
         if self._enters_service(pending) or self._recovery.known.get(run_id) is None:
             await check_outputs_readable(self._logs, run_id, hosted.compiled)
         return hosted
 
-    async def _reason_to_yield(self, pending: PendingRun[P], meta: RunMeta) -> _Watch | None:
+    async def _reason_to_yield(self, pending: PendingRun[P], state: RunState) -> _Watch | None:
         """Decide whether to leave a waiting run to another owner.
 
         If so, return the change in the store to wait for. Return None if this manager should take
         ownership of the run.
         """
-        if meta.status != "parked":
+        if (waits := state.parked) is None:
             return None
-        state = await self._logs.fold(pending.run_id)
-        waits = state.parked or ()
+        run_id = pending.run_id
         owner = state.token.owner
         changed = Condition(lambda now: now.index != state.index)
-        if needs_operator(waits):
+        need = await find_need(self._logs, run_id, waits, state)
+        if needs_operator(waits) or (need is Need.RESUME and pending.is_adoption):
             return _Watch(changed)
-        is_free = (
-            owner == self._owner.id or not waits or any(wait.kind == "drained" for wait in waits)
-        )
         if (
-            is_free
-            or not await self._logs.store.lease_alive(owner)
-            or await self._logs.store.inbox(pending.run_id)
+            owner == self._owner.id
+            or need in (Need.OWNER, Need.RESUME)
+            or await self._logs.store.inbox(run_id)
         ):
-            return None
-        has_default = any(
-            question.until for it in state.progress.values() for question in it.questions.values()
-        )
-        left_s = (
-            math.inf
-            if waits_only_for_humans(waits) and not has_default
-            else pending.yields_until - asyncio.get_running_loop().time()
-        )
-        if left_s <= 0:
             return None
         # The owner may have stopped holding the run without giving up its lease, so commands are
         # watched for as well.
-        return _Watch(
-            changed._replace(owner=owner, commands=True), None if left_s == math.inf else left_s
-        )
+        decided = changed._replace(commands=True)
+        if need is Need.DECISION:
+            return _Watch(decided)
+        left_s = pending.yields_until - asyncio.get_running_loop().time()
+        if left_s <= 0 or not await self._logs.store.lease_alive(owner):
+            return None
+        return _Watch(decided._replace(owner=owner), left_s)
 
     def _wait_for_owner(self, pending: PendingRun[P], owner: str) -> _Watch | None:
         run_id = pending.run_id
@@ -383,6 +404,8 @@ class RunRestorer(Generic[P]):
     async def _watch(self, pending: PendingRun[P], watch: _Watch) -> None:
         if self._is_leaving(pending):
             self.give_up(pending, self._held.closed_error(pending.run_id))
+        elif pending.is_adoption and not pending.is_stale:
+            self._leave_to_owner(pending)
         elif not pending.is_stale:
             self._has_watched = True
             pending.watch = self._watcher.until(pending.run_id, watch.condition)
@@ -392,26 +415,6 @@ class RunRestorer(Generic[P]):
                         await pending.watch
             finally:
                 pending.watch = None
-
-    async def _start_claimed(
-        self,
-        pending: PendingRun[P],
-        hosted: P,
-        claimed: AppendAnswer,
-        trace: RunTrace | None,
-        lapses: int,
-    ) -> None:
-        commits = self._starter.new_commits()
-        run_id = pending.run_id
-        recovered = await self._recovery.restore(
-            run_id, claimed, None if commits is None else _noting(commits)
-        )
-        # Another owner may have claimed the run since the log was read.
-        if self._owner.lapses != lapses:
-            return
-        del self._held.pending[run_id]
-        self._held.stuck.pop(run_id, None)
-        self._starter.start_restored(pending, hosted, recovered, trace, commits)
 
     async def _report_from_log(self, pending: PendingRun[P], meta: RunMeta) -> None:
         run_id = pending.run_id
@@ -441,28 +444,25 @@ class RunRestorer(Generic[P]):
         self._held.note(self._held.yielded, run_id, None)
         self._held.remove_pending(run_id)
 
+    def _leave_to_owner(self, pending: PendingRun[P]) -> None:
+        """End an adoption that is no longer needed. A later scan may find the run again."""
+        pending.is_released = True
+        self.give_up(pending, self._held.closed_error(pending.run_id))
+
     def give_up(self, pending: PendingRun[P], error: Exception) -> None:
-        """Stop restoring a run, and report the error to its followers."""
+        """Stop restoring a run, and report the error to its followers, or else to the log."""
         run_id = pending.run_id
         if self._held.pending.get(run_id) is not pending:
             return
         self._held.remove_pending(run_id)
+        if (pending.is_adoption or not pending.followers) and not self._is_leaving(pending):
+            _log.warning("run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
+            if pending.is_adoption and pending.hosted and isinstance(error, _LASTING):
+                self._held.refusals.setdefault(run_id, set()).add(pending.hosted.identity)
+        if pending.is_adoption:  # No caller would receive the error.
+            error = self._held.closed_error(run_id)
         for follower in list(pending.followers):
             follower.failed(run_id, error, None)
-        if not pending.followers and not self._is_leaving(pending):
-            # A passive search finds the runs of all pipelines that share the store.
-            is_foreign = (
-                pending.passive
-                and isinstance(error, FingerprintMismatch)
-                and "changed" not in error.fields
-            )
-            _log.log(
-                logging.DEBUG if is_foreign else logging.WARNING,
-                "run %s: cannot resume: %s",
-                run_id,
-                error,
-                extra={"run_id": run_id},
-            )
 
     def _remember(self, run: ManagedRun[P]) -> None:
         # Keep track of a loss of records until the log itself records that loss.

@@ -214,7 +214,9 @@ class RunManager(Generic[P]):
         self.unfollow = self._followers.unfollow
         self.recover = self._restorer.recover
         self.restart = self._restorer.restart
+        self.find_orphans = orphans.find_orphans
         self.adopt_orphans = orphans.adopt_orphans
+        self.take_over = orphans.take_over
         self.resume_lost = orphans.resume_lost
         self.may_be_taken_over = self._ownership.may_be_taken_over
         self.confirm_ownership = self._ownership.confirm_ownership

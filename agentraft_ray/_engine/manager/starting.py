@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic
 
@@ -11,13 +11,14 @@ from agentraft_ray._engine.append_queue import AppendQueue
 from agentraft_ray._engine.managed_run import ManagedRun, P, PendingRun, RunRequest
 from agentraft_ray._engine.manager.inboxes import InboxReader
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
-from agentraft_ray._engine.recovery import Recovered, rewound_record
+from agentraft_ray._engine.recovery import rewound_record
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits
 from agentraft_ray.checkpoint._log.commands import cancel_if_abandoned
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import PendingSubmission, RunLogs
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.telemetry._tracing import RunTrace
 
 _log = logging.getLogger("agentraft_ray")
@@ -81,17 +82,17 @@ class RunStarter(Generic[P]):
         self,
         pending: PendingRun[P],
         hosted: P,
-        recovered: Recovered,
+        state: RunState,
+        commands: Sequence[Command],
         trace: RunTrace | None,
         commits: Commits | None,
     ) -> None:
         """Continue a restored run, unless its log has lost records or it was released."""
         run_id = pending.run_id
-        state, commands, lost = recovered
         run = self._new_run(pending, hosted, state, trace, commits)
         for follower in run.listeners:
             follower.attached(run_id, state.index, None)
-        if rewound := pending.rewound or lost:
+        if rewound := pending.rewound:
             message = (
                 "run %s: the store has lost acknowledged records (%s). The run waits until it is "
                 "resumed"
@@ -101,7 +102,8 @@ class RunStarter(Generic[P]):
             self._appends.after(self._scheduler.park, run, rewound_record(rewound))
         elif pending.is_released:
             self._scheduler.runs[run_id] = run
-            self._appends.after(self._scheduler.release, run)
+            run.is_suspended = pending.is_suspended
+            self._appends.after(partial(self._scheduler.release, suspends=run.is_suspended), run)
         else:
             self._inboxes.wake_parent_soon(run, commands)
             self._appends.after(self._scheduler.adopt, run, commands)

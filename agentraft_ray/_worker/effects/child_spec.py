@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from agentraft_ray._protocol.messages import Finding, KnownEffect, Replay
+from agentraft_ray._protocol.plan import UNNAMED
 from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Note, Rerun
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import Revision, fingerprint_of_child
@@ -52,7 +53,7 @@ def definition_of(pipeline: Pipeline) -> ChildDefinition:
     """Return the cached definition of a child's pipeline."""
     if (known := _definitions.get(pipeline)) is None:
         versions = child_versions(pipeline)
-        name = ascii([*versions] if pipeline.name == "pipeline" else pipeline.name)
+        name = ascii([*versions] if pipeline.name == UNNAMED else pipeline.name)
         code_steps = frozenset(step.name for step in pipeline.block if runs_code(step))
         known = _definitions[pipeline] = ChildDefinition(
             name, fingerprint_of_child(pipeline), versions, reads_goal(pipeline), code_steps
@@ -174,8 +175,11 @@ class ChildSpec:
     def _changed_steps(self, old: ChildInfo | None, *, in_fork: bool) -> frozenset[str]:
         """Return the edited steps. Edits elsewhere in their modules count only for a fork."""
         new = self.info
-        if old is None or old.verifier != new.verifier or new.context not in (b"", old.context):
+        if old is None or new.context not in (b"", old.context):
             return frozenset(new.versions if old or in_fork else ())
+        # Within one run, the verdicts of an earlier release stand.
+        if old.parent != new.parent and old.verifier != new.verifier:
+            return frozenset(new.versions)
         parts = 2 if in_fork and old.parent != new.parent else 1
         if parts == 2 and old.checks != new.checks:
             return frozenset(new.versions)

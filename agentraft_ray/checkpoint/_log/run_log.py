@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray._protocol.messages import Ready
-from agentraft_ray._protocol.plan import Plan, StepSpec, identifying_part, plan_of
+from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
     encode_record,
 )
+from agentraft_ray._protocol.releases import Refusal, find_refusal, join_changes
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray._values.codec import Codec, decode_output, encode_output
@@ -70,8 +71,7 @@ __all__ = [
     "RunLogs",
     "append_entry",
     "blobs_of",
-    "changed_between",
-    "conflict",
+    "find_conflict",
     "is_partial",
     "is_same",
     "payloads_of",
@@ -306,18 +306,15 @@ class RunLogs:
                     run_id=run_id,
                     outcome=meta.outcome,
                 )
-            raise conflict(run_id, None, task, plan)
+            raise _unknown_conflict(run_id)
         if is_same_task and meta.status == "finished":
             return
         try:
-            stored = await self.first_record(run_id)
+            state = await self.fold(run_id)
         except RunNotFound:
-            raise conflict(run_id, None, task, plan) from None
-        before = plan_of(stored.plan)
-        if not is_same(stored.task, task) or (
-            meta.status != "finished" and not plan.continues(before)
-        ):
-            raise conflict(run_id, (stored.task, before), task, plan)
+            raise _unknown_conflict(run_id) from None
+        if error := find_conflict(state, task, plan):
+            raise error
 
     async def claim(
         self,
@@ -325,26 +322,27 @@ class RunLogs:
         owner: str,
         meta: RunMeta,
         remembered: int,
-        trace: str = "",
-        code: OwnerCode | None = None,
     ) -> AppendAnswer:
         """Try to make `owner` the run's owner, and return the store's reply.
 
         Read the run's log only after this succeeds. `meta` is the run's current store entry, and
         `remembered` is the highest epoch (ownership period) of the run that this process has seen.
         """
-        answer = await self.store.append(
-            self.claim_entry(run_id, owner, meta, remembered, trace, code)[0]
-        )
+        entry, _ = self.claim_entry(run_id, owner, meta, remembered)
+        return await self.append_claim(entry, meta)
+
+    async def append_claim(self, entry: AppendEntry, meta: RunMeta) -> AppendAnswer:
+        """Append the result of `claim_entry` for this `meta`, and return the store's reply."""
+        answer = await self.store.append(entry)
         if (
             answer.kind is AnswerKind.APPENDED
             and meta.status == "parked"
-            and meta.token.owner != owner
+            and meta.token.owner != entry.token.owner
         ):
             # Notify the previous owner, which may still hold the run. If that fails, its next sweep
             # notices the claim.
             with contextlib.suppress(StoreError):
-                await self.store.notify(meta.token.owner, run_id)
+                await self.store.notify(meta.token.owner, entry.run_id)
         return answer
 
     def claim_entry(
@@ -355,10 +353,11 @@ class RunLogs:
         remembered: int,
         trace: str = "",
         code: OwnerCode | None = None,
+        plan: PlanSpec | None = None,
     ) -> tuple[AppendEntry, OwnerClaimed]:
         """Return the append request that makes `owner` the run's owner, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
-        record = OwnerClaimed(token.epoch, token.owner, time.time(), trace, code)
+        record = OwnerClaimed(token.epoch, token.owner, time.time(), trace, code, plan)
         stored = self._stored(run_id, meta.index, record, meta.head)
         head = chain(meta.head, stored)
         return AppendEntry(
@@ -664,110 +663,37 @@ class AcknowledgedLogs:
         self._logs.pop(run_id, None)
 
 
-_MAX_LISTED_CHANGES = 10
 _MAX_NAME_CHARS = 100
-# The user-facing names of plan fields. An empty name hides a field that is derived from others.
-_OPTIONS = {
-    "parents": "after",
-    "vote_margin": "vote",
-    "max_samples": "vote",
-    "voters": "vote",
-    "output_schema": "output type",
-    "name": "",
-}
-_POLICIES = {
-    "base_delay_s": "retry",
-    "max_delay_s": "retry",
-    "breaker": "failure_threshold",
-    "keep_rejected": "",
-    "step_verifiers": "",
-    "host_times_steps": "where it runs",
-}
+_USE_ANOTHER_ID = "Use another run id, or resume that run."
 
 
-def changed_between(stored: Plan, wanted: Plan) -> str:
-    """Describe how two plans differ: in their pipelines or, if those match, in their settings."""
-    lacking = wanted.lacking_checks(stored)
-    if stored.fingerprint != wanted.fingerprint or lacking:
-        stored = plan_of(identifying_part(stored.spec))
-        wanted = plan_of(identifying_part(wanted.spec))
-    old = {step.name: step for step in stored.spec.block}
-    new = {step.name: step for step in wanted.spec.block}
-    changes = [f"step {name!r} was removed" for name in old if name not in new]
-    changes += [f"step {name!r} is new" for name in new if name not in old]
-    options = {
-        name: _differing_fields(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS)
-        for name in old
-        if name in new
-    }
-    changes += [
-        f"step {name!r} differs ({', '.join(differing)})"
-        for name, differing in options.items()
-        if differing
-    ]
-    before = _own_verifiers(stored)
-    after = _own_verifiers(wanted)
-    changes += [
-        f"step {name!r} has a different `verifier`"
-        for name in old
-        if name in new and before[name] != after[name]
-    ]
-    changes += [
-        f"step {name!r} lacks the `verifier` {', '.join(checks)}"
-        for name, checks in lacking.items()
-    ]
-    policies = _differing_fields(stored.spec.policies, wanted.spec.policies, _POLICIES)
-    if policies:
-        changes.append(f"the run's policies differ ({', '.join(policies)})")
-    if stored.spec.name != wanted.spec.name:
-        changes.append(
-            f"the pipeline was renamed from {stored.spec.name!r} to {wanted.spec.name!r}"
-        )
-    if not changes:
-        changes.append("the order or length of the pipeline differs")
-    return _listed(changes)
+def find_conflict(state: RunState, task: TaskRecord, plan: Plan) -> RunIdConflict | None:
+    """Return the error for submitting a run's id again, or None if the submission is valid."""
+    refusal = None
+    if state.finished is None:
+        refusal = find_refusal(state, plan, is_requested=False)
+    if is_same(task, state.task):
+        if refusal is None:
+            return None
+        return _conflict(state.run_id, "pipeline", refusal)
+    changes = list(_changes(state.task, task))
+    if refusal is None:
+        return _conflict(state.run_id, "task", Refusal(join_changes(changes), _USE_ANOTHER_ID))
+    both = Refusal(join_changes([*changes, refusal.changed]), _USE_ANOTHER_ID)
+    return _conflict(state.run_id, "task and pipeline", both)
 
 
-def _own_verifiers(plan: Plan) -> dict[str, str]:
-    own = plan.policies.step_verifiers or ("",) * plan.width
-    return {step.name: verifier for step, verifier in zip(plan.spec.block, own, strict=True)}
+def _unknown_conflict(run_id: str) -> RunIdConflict:
+    return _conflict(run_id, "task or pipeline", Refusal("", _USE_ANOTHER_ID))
 
 
-def conflict(
-    run_id: str, stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan
-) -> RunIdConflict:
-    """Return the error for a run id that already belongs to a different task or pipeline.
-
-    `stored` is the existing run's task and plan, or None if they are unknown.
-    """
-    changed = (
-        ""
-        if stored is None
-        else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
-    )
-    difference = (
-        f"with a different {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
-    )
+def _conflict(run_id: str, subject: str, refusal: Refusal) -> RunIdConflict:
+    changed = f" ({refusal.changed})" if refusal.changed else ""
     return RunIdConflict(
-        f"run {run_id!r} already exists {difference}. Use another run id, or resume that run.",
+        f"run {run_id!r} already exists with a different {subject}{changed}. {refusal.remedy}",
         run_id=run_id,
-        changed=changed,
+        changed=refusal.changed,
     )
-
-
-def _subject(stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan) -> str:
-    if stored is None:
-        return "task or pipeline"
-    parts = []
-    if list(_changes(stored[0], task)):
-        parts.append("task")
-    if not plan.continues(stored[1]):
-        parts.append("pipeline")
-    return " and ".join(parts) or "task or pipeline"
-
-
-def _plan_changes(stored: Plan, wanted: Plan) -> list[str]:
-    return [] if wanted.continues(stored) else [changed_between(stored, wanted)]
 
 
 def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
@@ -793,32 +719,6 @@ def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
 
 def _bytes(value: Any) -> bytes:
     return msgspec.msgpack.encode(value)
-
-
-def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
-    """Return a step's fields, with its parents given by name instead of by position.
-
-    Unlike positions, names do not change when steps are inserted.
-    """
-    return msgspec.structs.asdict(step) | {
-        "parents": [plan.spec.block[parent].name for parent in step.parents]
-    }
-
-
-def _differing_fields(old: Any, new: Any, names: dict[str, str]) -> list[str]:
-    """Return the user-facing names of the fields in which two values differ."""
-    before, after = (
-        value if isinstance(value, dict) else msgspec.structs.asdict(value) for value in (old, new)
-    )
-    return sorted(
-        {names.get(field, field) for field in before if before[field] != after[field]} - {""}
-    )
-
-
-def _listed(changes: list[str]) -> str:
-    more = len(changes) - _MAX_LISTED_CHANGES
-    listed = ", ".join(changes[:_MAX_LISTED_CHANGES])
-    return f"{listed}, and {more} more" if more > 0 else listed
 
 
 def _short(name: object) -> str:

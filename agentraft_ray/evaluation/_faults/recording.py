@@ -189,10 +189,12 @@ class Recording:
 
     @cached_property
     def plan(self) -> Plan:
-        """The run's plan, which is known without computing its state."""
+        """The run's latest plan, which is known without computing its state."""
         first = self.records[0]
         assert isinstance(first, RunAdmitted)
-        return plan_of(first.plan)
+        own = self.records[first.forked_from[1] if first.forked_from else 0 :]
+        releases = [it.plan for it in own if isinstance(it, OwnerClaimed) and it.plan is not None]
+        return plan_of(releases[-1] if releases else first.plan)
 
     def state_at(self, cut: int) -> RunState:
         """Return the state after the first `cut` records."""

@@ -88,7 +88,7 @@ export function money({ usd, usd_at_least: known }) {
 
 // A reason for waiting has the form `kind:detail`.
 export function reason(text) {
-  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
+  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^suspended$/, "a call of resume, because its caller has stopped it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
 }
 
 // Redraw part of the page, and move the focus to the new element with the same id or data-key.
