@@ -27,6 +27,7 @@ from tests.operations.blame_machine import BlameOperations
 from tests.operations.machine import SEALS, Machine, Operations
 from tests.operations.mutants import BUGS
 from tests.operations.refusal_machine import RefusalOperations
+from tests.operations.release_machine import ReleaseOperations
 from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
 from tests.operations.rollbacks.machine import ROLLBACKS, RollbackOperations
@@ -44,10 +45,11 @@ MACHINES = {
     "blame": BlameOperations,
     "rollbacks": RollbackOperations,
     "checks": CheckOperations,
+    "releases": ReleaseOperations,
 }
 WITH_BATCHES = ("batches", "reviews", "refusals", "renames", "blame", "checks")
 # The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
-_ROTATION = (*MACHINES, *["rollbacks"] * 6)
+_ROTATION = (*MACHINES, "releases", *["rollbacks"] * 7)
 _SEQUENCES_PER_SEED = 50
 _MIN_ROLLBACK_SHARE = 0.3  # of a campaign over all subjects with at least _FULL_SIZE sequences
 _FULL_SIZE = 1_000

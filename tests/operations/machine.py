@@ -240,7 +240,9 @@ class Operations(Machine):
         is_blocked = holders(waiter, world.tickets) == [holder.ticket] and not world.waits[waiter]
         require(is_blocked, "lease", f"{waiter.id} does not wait for {holder.id}")
         async with aclosing(Process(world.store)) as process:
-            handle = await world.coordinator(waiter, process).recover(waiter.id)
+            handle = await world.coordinator(waiter, process).connection.submit(
+                waiter.id, None, None, None
+            )
             await world.complete(holder.ticket)
             await handle.result()
 

@@ -12,7 +12,7 @@ from agentraft_ray._engine import forking, recovery
 from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol import blame, stopping
 from agentraft_ray._protocol.decisions import Decisions
-from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -41,6 +41,7 @@ from tests.operations.agent import Agent
 from tests.operations.bank import LARGE_AMOUNT, Refund
 from tests.operations.machine import Operations
 from tests.operations.payouts import Mishap, Release
+from tests.operations.release_machine import Release as ServiceRelease
 from tests.operations.rollbacks.program import Payer, Program
 from tests.operations.tickets import Code
 from tests.operations.world import Trouble
@@ -518,6 +519,26 @@ BUGS |= {
         ),
         chain(call("start", Program()), call("add_check", "read"), call("add_check", "read")),
         "checks",
+    ),
+    "release_skips_a_check": Mutant(
+        "release",
+        planted((Plan, "lacking_checks", always({}))),
+        chain(
+            call("start", ServiceRelease(has_check=True)),
+            call("deploy", ServiceRelease()),
+            call("decide", approves=False),
+        ),
+        "releases",
+    ),
+    "rolled_back_release_skips_a_step": Mutant(
+        "release",
+        planted((Plan, "find_losses", always([]))),
+        chain(
+            call("start", ServiceRelease(has_redact=True)),
+            call("deploy", ServiceRelease()),
+            call("decide"),
+        ),
+        "releases",
     ),
     "changed_once_is_a_dead_end": in_rollback(
         "finish", planted((EffectHistory, "has_requested", always(True))), Payer("once")

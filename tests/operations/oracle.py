@@ -34,6 +34,7 @@ RULES = {
     "blame": "Blame reaches only its step, and ships or passes an effect only through a human.",
     "stopped": "Work that a blame or a timeout has stopped starts no effect, and leaves the inbox.",
     "check": "A new check runs alone on the stored output, and a pass repeats no work.",
+    "release": "A run keeps each step, check, judge and approval that it was submitted with.",
     "finish": "An operator who answers truthfully can finish every run.",
     "bank": "The bank holds exactly the payments of a run's result, with the right amounts.",
     "decision": "No decision is lost: its value ships, or the next output waits beside it.",

@@ -96,7 +96,7 @@ class World:
 
     async def reopen(self, run: Run, *, fresh: bool = False) -> None:
         run.ticket.was_retried = True
-        await self.coordinator(run).reopen(run.id, fresh=fresh)
+        await self.coordinator(run)._reopen(run.id, fresh=fresh)
 
     async def erase(self, target: Run) -> None:
         ticket, executions = target.ticket, len(target.ticket.executions)

@@ -129,7 +129,12 @@ class Agents:
         origin, admitted = fold(run, stored), records[0]
         assert isinstance(admitted, RunAdmitted)
         admitted = replace(
-            admitted, run="fork", plan=origin.plan.spec, forked_from=(run, 0), keys_of=run
+            admitted,
+            run="fork",
+            plan=origin.plan.spec,
+            fingerprint=origin.plan.fingerprint,
+            forked_from=(run, 0),
+            keys_of=run,
         )
         for step in steps:
             fork = forking._folded(*forking._shared(origin, records, admitted, step, (), None))

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections import Counter
 
 from agentraft_ray._protocol.messages import Verify
-from agentraft_ray._protocol.records import decode_record
+from agentraft_ray._protocol.records import OwnerClaimed, decode_record
 from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray.breaker._scoped import Permit
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from tests.simulator.invariants import EXECUTION_INVARIANTS, RECORD_INVARIANTS
@@ -129,8 +130,17 @@ class Checkers:
                 wrong = invariant(log, record, self.tally)
                 if wrong is not None:
                     raise Violation(invariant.__name__, f"{log.run}[{log.count}]: {wrong}")
+        is_release = isinstance(record, OwnerClaimed) and record.plan is not None
+        waits = {wait.id for wait in open_waits(state)} if is_release else set()
         log.take(record, stored)
         state.apply(record, stored)
+        if is_release:
+            self.seen["release"] += 1
+            self.seen["release while a review waits"] += bool(waits)
+            self.seen["release adds a step"] += len(log.plan.block) > len(log.submitted.block)
+            self.seen["release rolled back"] += log.plan.block == log.submitted.block
+            if not waits <= {wait.id for wait in open_waits(state)}:
+                raise Violation("a release asks no reviewer again", f"{log.run}[{log.count}]")
         self.seen[type(record).__name__] += 1
 
     def lost_tail(self, run: str, records: list[bytes] | None) -> None:

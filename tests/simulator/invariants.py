@@ -41,6 +41,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
 from tests.simulator.log_model import LogModel
+from tests.simulator.releases import release_loses_nothing
 from tests.simulator.scenario import MAX_STEP_TOKENS, is_judged, key_of, output_needs_approval
 from tests.simulator.tally import Execution, Tally
 
@@ -598,6 +599,7 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     effects_are_awaited,
     messages_count_once,
     wait_has_a_reason,
+    release_loses_nothing,
 )
 
 

@@ -169,6 +169,9 @@ class LogModel:
         self.doubtful: set[OwnerToken] = set()
         self.executions_forgiven = 0  # executions whose records were lost in a failover
         self.plan: PlanSpec
+        self.submitted: PlanSpec
+        # Whether a release has added an approval to a step that had run. A fork must repeat it.
+        self.has_late_approval = False
         self.parents: list[tuple[int, ...]] = []
         self.task = b""
 
@@ -314,18 +317,19 @@ class LogModel:
         self._track_decisions(record)
         match record:
             case RunAdmitted():
-                self.plan, self.admitted_at = record.plan, record.at
+                self.submitted, self.admitted_at = record.plan, record.at
                 self.task = digest_of(record.task.goal.encode(), record.task.inputs)
-                block = record.plan.block
-                if record.plan.repeats == 1:
-                    self.parents = [step.parents for step in block]
-                else:
-                    self.parents = [
-                        (k - 1,) if k else () for k in range(len(block) * record.plan.repeats)
-                    ]
+                self._use_plan(record.plan)
             case OwnerClaimed():
                 self.owner = OwnerToken(record.epoch, record.owner)
                 self.tokens.append(self.owner)
+                if record.plan is not None:
+                    self.has_late_approval |= any(
+                        step.needs_approval not in (False, self.spec(at).needs_approval)
+                        for at, step in enumerate(record.plan.block)
+                        if at in self.closed
+                    )
+                    self._use_plan(record.plan)
             case AttemptStarted():
                 self.started += 1
             case CostBooked():
@@ -377,6 +381,13 @@ class LogModel:
                 self.finished = record
             case RunReopened():
                 self._reopen(record)
+
+    def _use_plan(self, plan: PlanSpec) -> None:
+        self.plan = plan
+        if plan.repeats == 1:
+            self.parents = [step.parents for step in plan.block]
+        else:
+            self.parents = [(k - 1,) if k else () for k in range(len(plan.block) * plan.repeats)]
 
     def _apply_command(self, command: LoggedCommand, step: int, lineage: int) -> None:
         if isinstance(command, ReviewCommand) and command.wait:

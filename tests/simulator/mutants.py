@@ -13,12 +13,13 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._engine import append_queue, forking
-from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._engine import append_queue, forking, recovery
+from agentraft_ray._engine.manager import RunManager, orphans, restoring
+from agentraft_ray._engine.manager.needs import Need
 from agentraft_ray._engine.manager.orphans import OrphanFinder
 from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.unloading import RunUnloader
-from agentraft_ray._engine.recovery import Recovered, Recovery
+from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol import (
     blame,
@@ -44,7 +45,7 @@ from agentraft_ray._protocol.messages import (
     VerdictReturned,
     WorkerLost,
 )
-from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._protocol.progress import StepProgress
 from agentraft_ray._protocol.records import (
     AttemptRejected,
@@ -136,15 +137,61 @@ def counts_no_lapses(renew: Any) -> Any:
     return renew_only
 
 
-def trusts_its_claim(_: Any) -> Any:
-    async def restore(
-        self: Recovery, run_id: str, claimed: AppendAnswer, note: Any = None
-    ) -> Recovered:
-        return Recovered(
-            await self._logs.fold(run_id, note), await self._logs.store.inbox(run_id), ""
-        )
+def claims_unread_records(claim: Any) -> Any:
+    """Claim the present end of the log, although the state was read from an earlier one."""
 
-    return restore
+    async def claim_latest(self: Recovery, state: RunState, _: Any, *rest: Any) -> AppendAnswer:
+        meta = await self._logs.meta(state.run_id)
+        state.token, state.index, state.head = meta.token, meta.index, meta.head
+        return await claim(self, state, meta, *rest)
+
+    return claim_latest
+
+
+# --- releases and adoption ---
+
+
+def overlooks(*words: str) -> Make:
+    """Drop the findings of a function that contain one of these words."""
+
+    def make(find: Any) -> Any:
+        return lambda *args: [it for it in find(*args) if not any(word in it for word in words)]
+
+    return make
+
+
+def keeps_only_limits(with_limits: Any) -> Any:
+    return lambda self, earlier: msgspec.structs.replace(
+        with_limits(self, earlier),
+        needs_approval=self.needs_approval,
+        approve_before=self.approve_before,
+    )
+
+
+def takes_new_budget(with_limits: Any) -> Any:
+    return lambda self, run_plan: with_limits(self, run_plan).within(self.policies.budget)
+
+
+def reviews_again(change_plan: Any) -> Any:
+    def change_and_reopen(self: RunState, plan: Plan) -> None:
+        change_plan(self, plan)
+        for step in self.proposed:
+            self.progress[step].opened[b""] = self.index
+
+    return change_and_reopen
+
+
+def mistakes(need: Need) -> Make:
+    """Treat runs with this need as released by their owner."""
+
+    def make(find_need: Any) -> Any:
+        async def find(*args: Any) -> Need:
+            found = await find_need(*args)
+            return Need.OWNER if found is need else found
+
+        return find
+
+    return make
 
 
 # --- the store ---
@@ -650,7 +697,24 @@ BUGS: dict[str, Bug] = {
     "timer_not_set": planted((RunManager, "on_timer", always(None))),
     "lost_end_unnoticed": planted((OrphanFinder, "resume_lost", returns_later(None))),
     "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),
-    "restored_under_another_token": planted((Recovery, "restore", trusts_its_claim)),
+    "claim_skips_unread_records": planted((Recovery, "claim", claims_unread_records)),
+    "release_drops_a_step": planted((Plan, "find_losses", overlooks("was removed"))),
+    "release_drops_a_dependency": planted((Plan, "find_losses", overlooks("depends"))),
+    "release_drops_a_check": planted((Plan, "find_losses", overlooks("`verifier`"))),
+    "release_drops_a_judge": planted((Plan, "find_losses", overlooks("judge"))),
+    "release_drops_an_approval": planted((StepSpec, "with_limits", keeps_only_limits)),
+    "release_lifts_the_budget": planted((Plan, "with_limits", takes_new_budget)),
+    "release_moves_a_reached_step": planted((RunState, "find_misfits", always([]))),
+    "release_is_not_recorded": planted((recovery, "plan_for_claim", always(None))),
+    "release_asks_again": planted((RunState, "_change_plan", reviews_again)),
+    "scan_claims_waiting_runs": planted(
+        (orphans, "find_need", mistakes(Need.DECISION)),
+        (restoring, "find_need", mistakes(Need.DECISION)),
+    ),
+    "scan_claims_suspended_runs": planted(
+        (orphans, "find_need", mistakes(Need.RESUME)),
+        (restoring, "find_need", mistakes(Need.RESUME)),
+    ),
     "no_owner_check": planted((LogTable, "refusal", skips_fencing)),
     "owner_by_epoch_only": planted(
         (LogTable, "refusal", compares_epochs), (RunMachine, "feed", accepts_equal_epochs)

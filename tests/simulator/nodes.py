@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence
+from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from agentraft_ray._engine.counting import FieldCounter
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._engine.recovery import find_pipeline
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyEvent,
@@ -23,7 +25,7 @@ from agentraft_ray._protocol.messages import (
     PermitDenied,
     PermitGranted,
 )
-from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
@@ -33,13 +35,16 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import AppendEntry, RunStore
 from agentraft_ray.errors import (
     AgentRaftError,
+    FingerprintMismatch,
     LogCorrupted,
     OwnershipLost,
+    RunIdConflict,
     StoreError,
     StoreUnavailable,
 )
 from tests.simulator.executor import SimulatedBreakers, SimulatedExecutor, SimulatedRules
 from tests.simulator.flaky_store import Connection
+from tests.simulator.releases import RELEASES
 from tests.simulator.scenario import LIMITS, compiled, key_of
 from tests.simulator.tally import Violation
 
@@ -71,6 +76,17 @@ class _SimulatedKeys(FieldCounter):
         return event
 
 
+def _check_code_matches_log(run: ManagedRun[HostedPipeline]) -> None:
+    """Check that an owner's steps and verifiers are those that the run's plan names."""
+
+    def describe(plan: Plan) -> object:
+        steps = [(it.name, it.parents, it.goal, it.check_names) for it in plan.spec.block]
+        return steps, plan.policies.verifier
+
+    if describe(run.hosted.plan) != describe(run.state.plan):
+        raise Violation("the log names the owner's release", run.run_id)
+
+
 class _CheckedManager(RunManager[HostedPipeline]):
     """A manager that reports any error caught by the scheduler, unless the store caused it."""
 
@@ -95,7 +111,8 @@ class _Caller:
     is_cancelled = False
     allows_unloading = True
 
-    def __init__(self, world: World, *, until_waiting: bool) -> None:
+    def __init__(self, world: World, *, until_waiting: bool, suspends_run: bool) -> None:
+        self.suspends_run = suspends_run
         self.has_ended = asyncio.Event()
         self._world = world
         self._until_waiting = until_waiting
@@ -138,8 +155,10 @@ class Node:
     Attributes:
         is_up: Whether a process exists. It may be paused.
         is_serving: Whether that process accepts submissions.
-        role: The host that it imitates. An "actor" adopts orphans. A "server" also watches the
-            waiting runs of other owners. A "program" holds a run, and its lease, only for a caller.
+        role: The host that it imitates. An "actor" takes over all orphans. A "server" adopts only
+            runs that have work. A "program" holds a run, and its lease, only for a caller.
+        release: The release of the pipelines that it has. It changes in both directions. Once the
+            faults have ended, the machine has all releases.
         was_frozen: Whether its monotonic clock has stopped during a pause, so that it cannot know
             that its lease has expired.
     """
@@ -153,6 +172,8 @@ class Node:
             ("actor", "server", "program")
         )
         self._previous_owner = ""
+        self._deployments = Random(f"{world.seed} {name}")
+        self.release = self._deployments.randrange(RELEASES)
 
     @property
     def now(self) -> float:
@@ -176,7 +197,8 @@ class Node:
         self.loop.skew_s = self._skew_s
         self.is_up, self.was_frozen = True, False
         self._temporary_owners: set[str] = set()
-        self._pipelines: dict[bytes, HostedPipeline] = {}
+        self._pipelines: dict[PlanSpec, HostedPipeline] = {}
+        self.release = self._deployments.randrange(RELEASES)
         self._breakers, self._rules = SimulatedBreakers(self), SimulatedRules(self)
         store = cast("RunStore", Connection(world, self.loop, self._appending, self._appended))
         owner = Owner(store, LIMITS.lease_ttl_s, f"{self.name}.")
@@ -222,12 +244,15 @@ class Node:
         while self.is_serving:
             with contextlib.suppress(StoreError):
                 if not manager.owner.is_late and self._unattended():
-                    await manager.adopt_orphans(watch_waiting=self.role == "server")
+                    if self.role == "server":
+                        await manager.adopt_orphans(self._list_pipelines())
+                    else:
+                        await manager.take_over()
                     await manager.resume_lost()
             await asyncio.sleep(_ADOPTION_INTERVAL_S)
 
     async def _run_program(self) -> None:
-        """Resume the runs that no process executes, like a user who calls `resume` or `recover`."""
+        """Resume the runs that no process executes, like a user who resumes a run or awaits it."""
         self.is_serving = True
         while self.is_serving:
             for run_id in self._unattended():
@@ -236,8 +261,9 @@ class Node:
                     and self.world.rng.random() < 0.5
                 ):
                     is_passive = self.world.rng.random() < 0.7
+                    hosted = self.choose_release(run_id)
                     self.submit(
-                        RunRequest(run_id, None, passive=is_passive, restart=not is_passive)
+                        RunRequest(run_id, hosted, passive=is_passive, restart=not is_passive)
                     )
             await asyncio.sleep(_ADOPTION_INTERVAL_S)
 
@@ -275,6 +301,9 @@ class Node:
             on_accepted(answer)
         elif isinstance(answer, StoreError):
             raise answer
+        elif isinstance(answer, RunIdConflict) and self.world.has_releases:
+            on_accepted(False)
+            raise answer
         else:
             raise Violation("a repeated submission is accepted", f"{request.run_id}: {answer!r}")
 
@@ -283,7 +312,9 @@ class Node:
     ) -> None:
         """Follow a run while holding the lease. Some callers give up early, which suspends it."""
         manager, world = self.manager, self.world
-        caller = request.follower = _Caller(world, until_waiting=request.restart)
+        caller = request.follower = _Caller(
+            world, until_waiting=request.restart, suspends_run="." not in request.run_id
+        )
         request.listening = world.rng.random() < 0.5
         async with manager.owner:
             await self._submit(request, on_accepted)
@@ -298,15 +329,32 @@ class Node:
         self._executor = SimulatedExecutor(self, manager)
         return self._executor
 
-    def hosted(self, plan: Plan) -> HostedPipeline:
-        """Return the pipeline of a plan as this process hosts it."""
-        if plan.fingerprint not in self._pipelines:
-            hosted = self._pipelines[plan.fingerprint] = HostedPipeline(compiled(plan, self._rules))
+    def hosted(self, first: PlanSpec, release: int | None = None) -> HostedPipeline:
+        """Return this process's release of the pipeline whose first release has this plan."""
+        releases = self.world.list_releases(first)
+        spec = releases[(self.release if release is None else release) % len(releases)]
+        if spec not in self._pipelines:
+            hosted = self._pipelines[spec] = HostedPipeline(compiled(plan_of(spec), self._rules))
             hosted.breakers = self._breakers
-        return self._pipelines[plan.fingerprint]
+        return self._pipelines[spec]
 
-    async def _find_pipeline(self, admitted: Plan) -> HostedPipeline:
-        return self.hosted(admitted)
+    def choose_release(self, run_id: str) -> HostedPipeline | None:
+        """Return the pipeline with which a user resumes a run here, or None for the run's own."""
+        if not self.world.has_releases:
+            return None
+        return self.hosted(next(it.plan for it in self.world.scenarios if it.run_id == run_id))
+
+    def _list_pipelines(self) -> list[HostedPipeline]:
+        releases = range(RELEASES) if self.world.healed else [self.release]
+        plans = dict.fromkeys(scenario.plan for scenario in self.world.scenarios)
+        return [self.hosted(plan, release) for plan in plans for release in releases]
+
+    async def _find_pipeline(self, state: RunState) -> HostedPipeline:
+        loaded = list(self._pipelines.values()) if self.role == "actor" else []
+        if (hosted := find_pipeline(state, [*self._list_pipelines(), *loaded])) is None:
+            self.world.seen["release refused"] += 1
+            raise FingerprintMismatch(f"no release continues run {state.run_id}")
+        return hosted
 
     # --- messages ---
 
@@ -327,6 +375,22 @@ class Node:
     def _appended(self, run_id: str) -> None:
         if (run := self.manager.runs.get(run_id)) is not None:
             self.world.guarded(self.world.checkers.live, run_id, run.state)
+            self.world.guarded(_check_code_matches_log, run)
+
+    def _check_adoption(self, entry: AppendEntry) -> None:
+        """Check that a scan claims neither a suspended run nor a run that only waits for humans."""
+        pending = self.manager.pending.get(entry.run_id)
+        log = self.world.checkers.logs.get(entry.run_id)
+        if pending is None or not pending.is_adoption or log is None or log.head != entry.head:
+            return
+        self.world.seen["adoption"] += 1
+        kinds = {wait.kind for wait in log.parked or ()}
+        has_command = bool(self.world.store.table.inbox(log.run))
+        is_idle = kinds == {"approval"} and not has_command and not self.world.checkers.failovers
+        if not pending.rewound and (
+            "suspended" in kinds or (is_idle and log.owner.owner != entry.token.owner)
+        ):
+            raise Violation("a scan claims only runs that have work", f"{log.run}: {log.parked}")
 
     # --- faults ---
 
@@ -354,6 +418,8 @@ class Node:
 
     def _appending(self, entries: Sequence[AppendEntry]) -> None:
         for entry in entries if self.loop.is_alive else ():
+            if entry.claim is not None and entry.token.owner == self.manager.owner.id:
+                self.world.guarded(self._check_adoption, entry)
             # To stop a child run without an owner, a process claims it under a temporary lease.
             if entry.claim is not None and entry.token.owner.startswith("client-"):
                 self._temporary_owners.add(entry.token.owner)
@@ -373,6 +439,8 @@ class Node:
         world = self.world
         if not world.healed:
             self.loop.call_later(_FAULT_INTERVAL_S, self._maybe_disturb)
+        if self._deployments.random() < 0.15:
+            self.release = self._deployments.randrange(RELEASES)
         if world.chance("pause"):
             self._pause()
         elif self.is_serving and world.chance("drain"):

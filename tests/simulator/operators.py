@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._protocol.command_types import Edit
-from agentraft_ray._protocol.plan import BudgetSpec, plan_of
+from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.waits import DECISION_OF, CommandKind, open_waits
 from agentraft_ray._values.codec import encode_output
@@ -69,7 +69,7 @@ class Operators:
             self.world.note("submit", scenario.run_id, node.name)
             request = RunRequest(
                 scenario.run_id,
-                node.hosted(plan_of(scenario.plan)),
+                node.hosted(scenario.plan),
                 scenario.task,
                 passive=node.role == "server",
             )
@@ -88,7 +88,7 @@ class Operators:
         node = self._any_node()
         if node is not None and (self.world.healed or self.world.rng.random() < 0.3):
             self.world.seen["operator resumes"] += 1
-            node.submit(RunRequest(log.run, None, restart=True))
+            node.submit(RunRequest(log.run, node.choose_release(log.run), restart=True))
 
     def _needs_resuming(self, log: LogModel) -> bool:
         """Return True if a run waits for an operator, or its owner stopped retrying an outage."""

@@ -46,6 +46,10 @@ def _journals(seed: int, faults: Faults) -> float:
     return 1.0 if seed % 4 == 3 else 0.0
 
 
+def _releases(seed: int, faults: Faults) -> float:
+    return faults.parked_run_moved + faults.crash_after_append if seed % 11 < 4 else 0.0
+
+
 def _children(seed: int, faults: Faults) -> float:
     return 1.0 if seed % 8 == 7 else 0.0
 
@@ -56,9 +60,12 @@ _CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "majority_wins_a_field": lambda seed, _: seed % 16 == 8,
     "late_owner_dispatches": _pauses,
     "lapse_unnoticed": lambda seed, faults: _pauses(seed, faults) * faults.worker_lost,
-    "restored_under_another_token": lambda _, faults: (
-        faults.failover_at_claim * faults.read_slow * faults.crash_amid_commands
-    ),
+    "claim_skips_unread_records": lambda _, faults: faults.read_slow * faults.parked_run_moved,
+    "release_drops_a_step": _releases,
+    "release_drops_a_dependency": _releases,
+    "release_drops_a_check": _releases,
+    "release_drops_a_judge": _releases,
+    "scan_claims_suspended_runs": lambda seed, faults: (seed % 5 == 4) * faults.caller_gives_up,
     "owner_by_epoch_only": lambda _, faults: (
         faults.failover_at_claim * faults.request_late * faults.request_twice
     ),

@@ -119,6 +119,8 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "effect of an earlier attempt awaited",
         "effect of unknown outcome",
     }
+    expected |= {"release adds a step", "release rolled back", "release refused", "adoption"}
+    expected |= {"release while a review waits"}
     expected.remove("SampleKept")  # Only a fork writes it. `tests/operations` runs forks.
     assert sorted(expected - (+seen).keys()) == []
 

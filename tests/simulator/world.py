@@ -13,6 +13,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeVar
 
+from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray.breaker._scoped import BreakerPolicy, ScopedBreakers
 from agentraft_ray.errors import AgentRaftError
 from tests.simulator.agents import Agents
@@ -23,6 +24,7 @@ from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.new_checks import check_new_verifier
 from tests.simulator.nodes import Node
 from tests.simulator.operators import Operators
+from tests.simulator.releases import draw_releases
 from tests.simulator.scenario import draw_child, draw_scenarios
 from tests.simulator.services import Services
 from tests.simulator.tally import Tally, Violation
@@ -75,6 +77,8 @@ class World:
         self.operators = Operators(self)
         self.agents = Agents(self)
         self.scenarios = draw_scenarios(self.rng)
+        self.has_releases = seed % 11 < 4
+        self._releases: dict[PlanSpec, list[PlanSpec]] = {}
         self.nodes = [Node(self, f"n{k}") for k in range(self.rng.randint(1, 3))]
 
     @staticmethod
@@ -87,6 +91,13 @@ class World:
                 bad_output=0.5, blame=1.0, crash_after_append=faults.crash_after_append / 4
             )
         return faults.without_infrastructure() if _is_calm(seed) else faults
+
+    def list_releases(self, first: PlanSpec) -> list[PlanSpec]:
+        """Return the releases of a pipeline, which do not depend on the course of the seed."""
+        if first not in self._releases:
+            rng = Random(f"{self.seed} {first.name}")
+            self._releases[first] = draw_releases(rng, first) if self.has_releases else [first]
+        return self._releases[first]
 
     # --- time and chance ---
 
@@ -224,8 +235,9 @@ class World:
                     "records",
                 )
             self.checkers.at_end(run, self.store.table.read(run))
-            self.agents.check_forks(run, self.store.table.read(run))
-            self.seen.update(check_new_verifier(run, self.store.table.read(run), self.rng))
+            if not log.has_late_approval:
+                self.agents.check_forks(run, self.store.table.read(run))
+                self.seen.update(check_new_verifier(run, self.store.table.read(run), self.rng))
             self.seen[f"run {log.finished.outcome}"] += 1
             if log.finished.error is not None:
                 self.seen[f"error {log.finished.error.kind}"] += 1

@@ -199,7 +199,7 @@ class Payables:
         self, reverses: int | None = None, fresh: bool = False, trouble: Trouble = CALM
     ) -> None:
         async with self.process() as coordinator:
-            await coordinator.reopen(self.run_id, fresh=fresh, undone=self.reverse(reverses))
+            await coordinator._reopen(self.run_id, fresh=fresh, undone=self.reverse(reverses))
         await self.advance(trouble)
 
     async def fork(self, step: str, undone: list[str]) -> None:
