@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -25,9 +25,6 @@ from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.model_errors import kind_of_response
 from agentraft_ray._util.outages import OVERLOADS, http_response_of, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
-
-if TYPE_CHECKING:
-    from agentraft_ray._providers.hooks.live_streams import LiveStream
 
 T = TypeVar("T")
 
@@ -78,10 +75,18 @@ class ModelRequest:
         return self.wire not in (None, "decisions")
 
 
+class LiveResponse(Protocol):
+    """A response that is still arriving. `LiveStream` implements it."""
+
+    relayed: int
+
+
 class ModelRecorder(Protocol):
     """A function that decides the response to each request. Set it in `current_recorder`."""
 
-    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | LiveStream | None:
+    async def __call__(
+        self, request: ModelRequest, send: Send, /
+    ) -> WireData | LiveResponse | None:
         """Return the data of the response, or None to leave the request alone.
 
         `await send(body)` makes the call with `request.body` or a changed copy, and returns the
