@@ -33,10 +33,11 @@ help:
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
 $(VENV)/.ready-for-model: PACKAGES := --editable '.[cluster,grounding,openai,serve]' --group addresses --group local-model
 $(VENV)/.ready-for-providers: PACKAGES := --editable '.[anthropic,bedrock,cluster,google,grounding,openai,serve]' --group addresses
+$(VENV)/.ready-for-service: PACKAGES := --editable '.[grounding,openai,serve]'
 $(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,files,grounding,openai,serve]' --group core-test
 $(VENV)/.ready-to-test: PACKAGES := --editable '.[dev]'
 $(DEV): PACKAGES := --editable . --group contributor
-$(DEV) $(addprefix $(VENV)/.ready-,to-run to-test for-core for-model for-providers): pyproject.toml constraints.txt
+$(DEV) $(addprefix $(VENV)/.ready-,to-run to-test for-core for-model for-providers for-service): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("Python must be 3.11 or newer. Use make PYTHON=...")'
 	@test -x $(VENV)/bin/python || $(PYTHON) -m venv $(VENV)
 	@echo "Installing packages into $(VENV) (first run only) ..."
@@ -55,6 +56,9 @@ else
 		echo "The model's packages could not be installed. Running the document audit instead."; \
 		$(MAKE) --silent $(VENV)/.ready-to-run && exec $(RUN) examples.audit_documents
 endif
+
+service: $(VENV)/.ready-for-service ## Start a web service with approvals, on a scripted model
+	@$(RUN) examples.service $(ARGS)
 
 # Each process imports the whole suite, and these tests rarely wait.
 test: JOBS = 2
