@@ -201,6 +201,11 @@ _PERFORMANCE = Suite(
             "How much memory does a run hold while it waits for a human?",
             ("bench", "cluster"),
         ),
+        "adoption": Entry(
+            "performance.adoption.command:main",
+            "What does a restart cost, and how soon does another replica take over?",
+            ("bench", "serve"),
+        ),
         "inbox": Entry(
             "performance.inbox.command:main",
             "Does the review inbox slow down as more items wait?",
