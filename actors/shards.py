@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -70,6 +71,7 @@ class ShardWatch:
         self._other_owners: dict[str, float] = {}
         # When each of their leases was first found expired.
         self._gone_since: dict[str, float] = {}
+        self._scanned_at: dict[bytes, float] = {}  # The time of each pipeline's latest scan.
 
     async def begin(self, owner: str) -> bool:
         """Register this shard's owner, and return True if it had a previous owner.
@@ -126,6 +128,8 @@ class ShardWatch:
     ) -> None:
         """Adopt the runs of this shard that have work and no owner. See `OrphanFinder`."""
         self._shards = shards
+        if not run_ids:
+            self._replace_retired(pipelines)
 
         def is_wanted(run_id: str, _: RunMeta) -> bool:
             return shard_of(run_id, shards) == self._index and (with_rows or is_single_run(run_id))
@@ -133,6 +137,18 @@ class ShardWatch:
         await self._manager.adopt_orphans(
             pipelines, is_wanted, run_ids=run_ids, list_leases=self._leases_of
         )
+
+    def _replace_retired(self, pipelines: Sequence[LoadedPipeline]) -> None:
+        """Note a scan, and hand its pipelines the waiting runs of releases that no longer scan."""
+        now = time.monotonic()
+        previous = min((self._scanned_at.get(it.identity, now) for it in pipelines), default=now)
+        self._scanned_at |= {it.identity: now for it in pipelines}
+
+        def is_retired(old: LoadedPipeline) -> bool:
+            return self._scanned_at.get(old.identity, -math.inf) < previous - self._lease_ttl_s
+
+        for successor in pipelines:
+            self._manager.hand_over(successor, is_retired)
 
     async def watch_others(self) -> None:
         """Poll the other coordinators forever, and take over runs whose lease stays expired."""

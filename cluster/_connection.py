@@ -202,6 +202,7 @@ class ClusterConnection:
         await self.call(self._start_scanning())
 
     async def _start_scanning(self) -> None:
+        await self.cluster.adopt([self._compiled], [])  # Announce this release to the coordinators.
         if self._scanner is None:
             scanning = repeat_scan(partial(self.cluster.adopt, [self._compiled]))
             self._scanner = asyncio.create_task(scanning, name="resume_all")

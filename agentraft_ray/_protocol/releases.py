@@ -15,7 +15,7 @@ from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.errors import FingerprintMismatch
 
 __all__ = [
-    "Refusal",
+    "ReleaseRefusal",
     "changed_between",
     "find_refusal",
     "has_fixed_plan",
@@ -55,7 +55,7 @@ _POLICIES = {
 }
 
 
-class Refusal(NamedTuple):
+class ReleaseRefusal(NamedTuple):
     """The differences that keep a plan from continuing a run, and sentences with the remedy."""
 
     changed: str
@@ -75,7 +75,7 @@ def has_fixed_plan(state: RunState, plan: Plan) -> bool:
     return is_batch_run(state.run_id) or bool(state.plan.covered or plan.covered)
 
 
-def find_refusal(state: RunState, plan: Plan, *, is_requested: bool) -> Refusal | None:
+def find_refusal(state: RunState, plan: Plan, *, is_requested: bool) -> ReleaseRefusal | None:
     """Return the reason why a plan cannot continue a run, or None if it can.
 
     Args:
@@ -90,15 +90,15 @@ def find_refusal(state: RunState, plan: Plan, *, is_requested: bool) -> Refusal 
     if plan.spec.name != submitted.spec.name or has_fixed_plan(state, plan):
         for known in (submitted, state.plan):
             if not plan.continues(known):
-                return Refusal(changed_between(known, plan), _USE_ORIGINAL)
+                return ReleaseRefusal(changed_between(known, plan), _USE_ORIGINAL)
         return None
     if losses := plan.find_losses(submitted):
-        return Refusal(join_changes(losses), _KEEP_OLD_RELEASE)
+        return ReleaseRefusal(join_changes(losses), _KEEP_OLD_RELEASE)
     if misfits := state.find_misfits(plan):
-        return Refusal(join_changes(misfits), _USE_EARLIER_OWNER)
+        return ReleaseRefusal(join_changes(misfits), _USE_EARLIER_OWNER)
     if is_requested or plan.is_release_of(submitted) or plan.is_release_of(state.plan):
         return None
-    return Refusal(changed_between(submitted, plan), _GIVE_NAME)
+    return ReleaseRefusal(changed_between(submitted, plan), _GIVE_NAME)
 
 
 def plan_for_claim(state: RunState, plan: Plan) -> PlanSpec | None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from agentraft_ray._engine.manager import SCAN_INTERVAL_S
-from agentraft_ray._engine.manager.needs import Need, find_need
+from agentraft_ray._engine.manager.needs import RunNeed, find_need
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -66,7 +66,7 @@ class ClusterHost(Host):
         if meta.status == "finished" or await logs.store.lease_alive(meta.token.owner):
             return
         state = await logs.fold(run_id)
-        if await find_need(logs, run_id, state.parked or (), state) is not Need.RESUME:
+        if await find_need(logs, run_id, state.parked or (), state) is not RunNeed.RESUME:
             await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:

@@ -26,7 +26,7 @@ from agentraft_ray.errors import (
     WaitEnded,
 )
 
-from .pipeline import pipeline
+from .pipeline import pipeline  # noqa: TID252 - so that a copy of this folder runs anywhere
 
 coordinator = wrap(pipeline, store=os.environ.get("AGENTRAFT_STORE", "embedded"))
 

@@ -571,7 +571,7 @@ async def test_ctrl_c_leaves_run_resumable(server: TestServer, tmp_path: Path) -
         found = await runner.result("r")
         assert (found.status, found.waiting_for, found.verified_count) == (
             "waiting",
-            ("drained",),
+            ("suspended",),
             1,
         )
 

@@ -549,11 +549,10 @@ def test_ctrl_c_suspends_run_and_resume_continues(agentraft: Agentraft, project:
     _, err = process.communicate(timeout=60)
     assert process.returncode == 130, err
     assert "agentraft resume stopped" in err
-    assert "drained" not in err, "internal jargon must not reach the user"
     shown = agentraft("show", "stopped").out
-    assert "waits for a coordinator to resume it" in shown
+    assert "waits for a call of resume" in shown
     assert "agentraft resume stopped" in shown
-    assert agentraft("show", "stopped", "--json").document["waiting_for"] == ["drained"]
+    assert agentraft("show", "stopped", "--json").document["waiting_for"] == ["suspended"]
     (project / "go").touch()
     assert agentraft("resume", "stopped", "--json").document["status"] == "succeeded"
 

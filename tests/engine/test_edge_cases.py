@@ -353,7 +353,7 @@ async def test_spending_before_drain_is_charged() -> None:
     work.cancel()
     await asyncio.wait([work])
     found = await coordinator.result("r")
-    assert (found.waiting_for, found.cost.tokens) == (("drained",), 600)
+    assert (found.waiting_for, found.cost.tokens) == (("suspended",), 600)
 
 
 async def test_waiting_for_thread_does_not_count_toward_timeout() -> None:

@@ -139,7 +139,7 @@ async def test_closing_event_stream_early_suspends_the_run() -> None:
     async with asyncio.timeout(5):
         await stream.aclose()
     found = await coordinator.result("r")
-    assert (found.status, found.waiting_for, found.verified_count) == ("waiting", ("drained",), 1)
+    assert (found.waiting_for, found.verified_count) == (("suspended",), 1)
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 

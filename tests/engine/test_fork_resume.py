@@ -21,7 +21,6 @@ from agentraft_ray import (
     MockVerifier,
     Pipeline,
     RetryPolicy,
-    RulesVerifier,
     RunResult,
     Step,
     StepContext,
@@ -108,7 +107,7 @@ async def test_cancelling_caller_suspends_run_and_resume_continues_it() -> None:
     drained = await coordinator.result("r")
     assert (drained.status, drained.waiting_for, drained.verified_count) == (
         "waiting",
-        ("drained",),
+        ("suspended",),
         1,
     )
     chain.block = False
@@ -174,18 +173,12 @@ async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
     assert chain.calls == calls
 
 
-class Judge(RulesVerifier):
-    is_judge = True
-
-
 @pytest.mark.parametrize(
     ("options", "changed"),
     [
-        ({"names": "abcd"}, "'d' is new"),
         ({"names": "ab"}, "'c' was removed"),
-        ({"names": "acb"}, "differs"),
-        ({"names": "xabc"}, r"step 'x' is new, step 'a' differs \(after\)\. Resume"),
-        ({"verifier": Judge()}, r"policies differ \(verifier\)"),
+        ({"names": "acb"}, "'c' no longer depends on 'b'"),
+        ({"names": "xabc"}, "'a' has another position"),
     ],
 )
 async def test_resume_with_changed_pipeline_names_the_change(
@@ -205,7 +198,7 @@ async def test_fingerprint_covers_step_version_but_not_function() -> None:
         store=store,
     )
     await waits.run(Task("t", id="r"))
-    with pytest.raises(FingerprintMismatch, match="'a' differs"):
+    with pytest.raises(FingerprintMismatch, match="'a' has another `version`"):
         await wrap(
             Pipeline(
                 [

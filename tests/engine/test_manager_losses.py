@@ -200,15 +200,15 @@ async def test_previous_owner_accepts_a_new_run_with_the_same_id(
 async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    restore = service.manager.recovery.restore
+    claim = service.manager.recovery.claim
 
-    async def restore_during_a_lapse(*args: Any) -> Any:
-        restored = await restore(*args)
+    async def claim_during_a_lapse(*args: Any) -> Any:
+        answer = await claim(*args)
         await service.claim_elsewhere()
         service.manager.owner.lapses += 1
-        return restored
+        return answer
 
-    monkeypatch.setattr(service.manager.recovery, "restore", restore_during_a_lapse)
+    monkeypatch.setattr(service.manager.recovery, "claim", claim_during_a_lapse)
     service.manager.restart("r")
     await until(lambda: not service.manager.held or service.executions > 1)
     assert service.executions == 1
@@ -267,7 +267,7 @@ async def test_run_that_cannot_be_restored_can_be_cancelled(
     async def fail(*_: object) -> None:
         raise RuntimeError("cannot restore")
 
-    monkeypatch.setattr(service.manager.recovery, "restore", fail)
+    monkeypatch.setattr(service.manager.recovery, "read", fail)
     service.manager.restart("r")
     await until(lambda: service.row.status == "parked")
     assert await service.client.cancel("r")

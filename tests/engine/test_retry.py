@@ -115,10 +115,9 @@ async def test_retry_raises_for_run_that_has_not_failed() -> None:
 
 async def test_retry_with_different_pipeline_leaves_run_unchanged() -> None:
     setup = Invoices()
-    await setup.coordinator().run(Task("t", id="r"))
-    changed = setup.coordinator(Step("archive", setup.work))
-    with pytest.raises(FingerprintMismatch, match="archive"):
-        await changed.retry("r")
+    await setup.coordinator(Step("archive", setup.work)).run(Task("t", id="r"))
+    with pytest.raises(FingerprintMismatch, match="'archive' was removed"):
+        await setup.coordinator().retry("r")
     assert (await setup.coordinator().result("r")).status == "failed"
 
 

@@ -28,7 +28,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.client import Client
-from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import FingerprintMismatch, InvalidConfig, RunIdConflict
 from agentraft_ray.verifier import AllOf, CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.composite import StepVerifier
 from tests.verifier.scripted_models import Model, judge, request, verdict_json
@@ -254,7 +254,7 @@ async def test_changed_step_verifier_does_not_rerun_parallel_branches() -> None:
     assert sorted(calls) == ["join", "join", "left", "left", "right"]
 
 
-async def test_resume_error_names_step_whose_verifier_changed() -> None:
+async def test_conflict_names_step_whose_verifier_changed() -> None:
     store, steps = (
         InMemoryCheckpointStore(),
         [Step("a", Writer(), needs_approval=True, verifier=RulesVerifier())],
@@ -264,8 +264,8 @@ async def test_resume_error_names_step_whose_verifier_changed() -> None:
     ).status == "waiting"
     steps[0].verifier = RulesVerifier(min_length=2)
     steps[0].verifier.is_judge = True
-    with pytest.raises(FingerprintMismatch, match="step 'a' has a different `verifier`"):
-        await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).resume("r")
+    with pytest.raises(RunIdConflict, match="step 'a' has a different `verifier`"):
+        await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).run(Task("t", id="r"))
 
 
 async def test_fork_keeps_commits_passed_by_earlier_pipeline_verifier() -> None:

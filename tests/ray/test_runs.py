@@ -13,11 +13,13 @@ import pytest
 
 from agentraft_ray import (
     Budget,
+    Coordinator,
     Event,
     EventType,
     Limits,
     MockVerifier,
     Pipeline,
+    RulesVerifier,
     Step,
     StepContext,
     Task,
@@ -26,6 +28,7 @@ from agentraft_ray import (
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import (
     ErrorType,
+    FingerprintMismatch,
     InvalidConfig,
     MaxRetriesExceeded,
     RunIdConflict,
@@ -457,6 +460,50 @@ def test_child_runs_share_parent_budget(cluster: Cluster) -> None:
         Task("spend it all")
     )
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 120), result.error
+
+
+@pytest.mark.parametrize("is_decided_here", [True, False])
+async def test_new_release_continues_waiting_run(
+    cluster: Cluster, tmp_path: Path, is_decided_here: bool
+) -> None:
+    outbox = tmp_path / "outbox"
+    name = f"letters-{uuid.uuid4().hex}"
+
+    def append(text: str) -> None:
+        with outbox.open("a") as file:
+            file.write(text)
+
+    async def send(ctx: StepContext) -> int:
+        await ctx.once("send", append, ctx.outputs.get("redact", "unredacted"))
+        return os.getpid()
+
+    def release(*steps: Step, goal: str | None = None) -> Coordinator:
+        write = Step("write", lambda ctx: "Dear Ada", goal=goal, needs_approval=True)
+        pipeline = Pipeline([write, *steps], name)
+        return wrap(pipeline, verifier=RulesVerifier(), cluster=cluster)
+
+    async with release(Step("send", send)) as old:
+        waiting = await old.run(Task("Write"))
+    [wait] = waiting.waits
+    run_id = waiting.run_id
+    async with release() as shortened:
+        with pytest.raises(FingerprintMismatch, match="'send'.*new name"):
+            await shortened.resume(run_id)
+
+    redact = Step("redact", lambda ctx: ctx.outputs["write"].replace("Ada", "customer"))
+    async with release(redact, Step("send", send), goal="Be brief.") as new:
+        await new.resume_all()
+        assert (await new.output(run_id, "write")).value == "Dear Ada"
+        if is_decided_here:
+            await new.accept(run_id, "write", wait_id=wait.id)
+        else:
+            await new.connection.call(new.client.accept(run_id, "write", wait_id=wait.id))
+        events = [event async for event in new.follow(run_id)]
+        result = await new.result(run_id)
+    assert [event.type for event in events].count(EventType.COMMAND_TAKEN) == 1
+    assert result.success
+    assert result.output != os.getpid()
+    assert outbox.read_text() == "Dear customer"
 
 
 async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Path) -> None:

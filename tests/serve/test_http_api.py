@@ -276,9 +276,9 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
         )
         assert run["steps_shown"][2]["attempts"] == 2
         for path, body, kind in (
-            ("memo/accept", {"step": "draft"}, "conflict"),
+            ("memo/accept", {"step": "draft"}, "wait-ended"),
             ("memo/fork", {"step": "nothing"}, "conflict"),
-            ("slow/accept", {"step": "wait"}, "conflict"),
+            ("slow/accept", {"step": "wait"}, "wait-ended"),
         ):
             refused(await client.post(f"/v1/runs/{path}", json=body), 409, kind)
 

@@ -15,7 +15,7 @@ import msgspec
 
 from agentraft_ray._engine import append_queue, forking, recovery
 from agentraft_ray._engine.manager import RunManager, orphans, restoring
-from agentraft_ray._engine.manager.needs import Need
+from agentraft_ray._engine.manager.needs import RunNeed
 from agentraft_ray._engine.manager.orphans import OrphanFinder
 from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.unloading import RunUnloader
@@ -181,13 +181,13 @@ def reviews_again(change_plan: Any) -> Any:
     return change_and_reopen
 
 
-def mistakes(need: Need) -> Make:
+def mistakes(need: RunNeed) -> Make:
     """Treat runs with this need as released by their owner."""
 
     def make(find_need: Any) -> Any:
-        async def find(*args: Any) -> Need:
+        async def find(*args: Any) -> RunNeed:
             found = await find_need(*args)
-            return Need.OWNER if found is need else found
+            return RunNeed.OWNER if found is need else found
 
         return find
 
@@ -708,12 +708,12 @@ BUGS: dict[str, Bug] = {
     "release_is_not_recorded": planted((recovery, "plan_for_claim", always(None))),
     "release_asks_again": planted((RunState, "_change_plan", reviews_again)),
     "scan_claims_waiting_runs": planted(
-        (orphans, "find_need", mistakes(Need.DECISION)),
-        (restoring, "find_need", mistakes(Need.DECISION)),
+        (orphans, "find_need", mistakes(RunNeed.DECISION)),
+        (restoring, "find_need", mistakes(RunNeed.DECISION)),
     ),
     "scan_claims_suspended_runs": planted(
-        (orphans, "find_need", mistakes(Need.RESUME)),
-        (restoring, "find_need", mistakes(Need.RESUME)),
+        (orphans, "find_need", mistakes(RunNeed.RESUME)),
+        (restoring, "find_need", mistakes(RunNeed.RESUME)),
     ),
     "no_owner_check": planted((LogTable, "refusal", skips_fencing)),
     "owner_by_epoch_only": planted(

@@ -186,7 +186,7 @@ async def test_caller_timeout_cancels_running_steps() -> None:
         async with asyncio.timeout(0.05):
             await coordinator.run(Task("t", id="r"))
     assert ended == [0]
-    assert (await coordinator.result("r")).waiting_for == ("drained",)
+    assert (await coordinator.result("r")).waiting_for == ("suspended",)
     assert not [
         thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")
     ]

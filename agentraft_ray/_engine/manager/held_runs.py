@@ -48,6 +48,8 @@ class HeldRuns(Generic[P]):
         self.stuck: OrderedDict[str, str] = OrderedDict()
         # The identities of the pipelines whose adoption of a run has failed, by run id.
         self.refusals: dict[str, set[bytes]] = {}
+        # The identity of the pipeline that `RunUnloader.hand_over` has given a run, by run id.
+        self.successors: dict[str, bytes] = {}
         # Runs that ended recently. See `OrphanFinder.resume_lost`.
         self.ended: OrderedDict[str, None] = OrderedDict()
         # Runs whose creation may have been written. Kept separately, so that the many ended runs do

@@ -11,7 +11,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 
-class Need(Enum):
+class RunNeed(Enum):
     """The event that lets a waiting run continue."""
 
     OWNER = auto()  # Its owner has released it.
@@ -22,7 +22,7 @@ class Need(Enum):
 
 async def find_need(
     logs: RunLogs, run_id: str, waits: Sequence[Wait], state: RunState | None = None
-) -> Need:
+) -> RunNeed:
     """Return what a run with these waits needs. Logs are read only for the deadlines of questions.
 
     Raises:
@@ -30,11 +30,11 @@ async def find_need(
     """
     kinds = {wait.kind for wait in waits}
     if needs_operator(waits) or "suspended" in kinds:
-        return Need.RESUME
+        return RunNeed.RESUME
     if not waits or "drained" in kinds:
-        return Need.OWNER
+        return RunNeed.OWNER
     if not waits_only_for_humans(waits):
-        return Need.TIMER
+        return RunNeed.TIMER
     for wait in waits:
         if wait.kind != "answer":
             continue
@@ -44,10 +44,10 @@ async def find_need(
             else:
                 asking = state = state or await logs.fold(run_id)
         except (RunNotFound, RunExpired):
-            return Need.TIMER  # The run's owner reports the error.
+            return RunNeed.TIMER  # The run's owner reports the error.
         if _has_deadline(asking):
-            return Need.TIMER
-    return Need.DECISION
+            return RunNeed.TIMER
+    return RunNeed.DECISION
 
 
 def _has_deadline(state: RunState) -> bool:

@@ -12,7 +12,7 @@ from typing import Generic
 
 from agentraft_ray._engine.managed_run import P
 from agentraft_ray._engine.manager.held_runs import CHUNK_RUNS, HeldRuns
-from agentraft_ray._engine.manager.needs import Need, find_need
+from agentraft_ray._engine.manager.needs import RunNeed, find_need
 from agentraft_ray._engine.manager.restoring import RunRestorer
 from agentraft_ray._engine.recovery import choose_pipeline
 from agentraft_ray._protocol.plan import Plan, plan_of
@@ -69,7 +69,7 @@ class _Seen:
     """
 
     head: bytes
-    need: Need = Need.OWNER
+    need: RunNeed = RunNeed.OWNER
     children: tuple[str, ...] = ()
     plan: Plan | None = None
 
@@ -173,7 +173,7 @@ class OrphanFinder(Generic[P]):
             free = [
                 (run_id, meta)
                 for run_id, meta, seen in await self._read_runs(part, select)
-                if await leases.have_ended(meta.token.owner) and seen.need is not Need.RESUME
+                if await leases.have_ended(meta.token.owner) and seen.need is not RunNeed.RESUME
             ]
             runnable = await asyncio.gather(*(self._is_runnable(*run) for run in free))
             count += self._restorer.recover(run_id for run_id, _ in compress(free, runnable))
@@ -184,7 +184,7 @@ class OrphanFinder(Generic[P]):
         if run_ids is None:
             run_ids = await self._logs.store.open_runs()
             is_open = set(run_ids)
-            for known in (self._seen, self._held.refusals):
+            for known in (self._seen, self._held.successors, self._held.refusals):
                 for run_id in known.keys() - is_open:
                     del known[run_id]
         others = [run_id for run_id in run_ids if not self._held.holds(run_id)]
@@ -244,12 +244,12 @@ class OrphanFinder(Generic[P]):
     async def _has_work(
         self, meta: RunMeta, seen: _Seen, leases: _Leases, *, has_command: bool
     ) -> bool:
-        if seen.need is Need.RESUME:
+        if seen.need is RunNeed.RESUME:
             return False
         # A live owner may have stopped holding a waiting run, as after `Coordinator.run`.
-        if meta.status == "parked" and (has_command or seen.need is Need.OWNER):
+        if meta.status == "parked" and (has_command or seen.need is RunNeed.OWNER):
             return True
-        if seen.need is Need.DECISION:
+        if seen.need is RunNeed.DECISION:
             return False
         if meta.token.owner == self._owner.id:
             return True
@@ -266,7 +266,7 @@ class OrphanFinder(Generic[P]):
                 seen.plan = plan_of((await self._logs.first_record(run_id)).plan)
             except _UNREADABLE as error:
                 _log.warning("run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
-                seen.need = Need.RESUME
+                seen.need = RunNeed.RESUME
                 return None
         submitted = seen.plan
         refusals = self._held.refusals.get(run_id, ())

@@ -19,7 +19,7 @@ from agentraft_ray._engine.managed_run import (
     UnloadedRun,
 )
 from agentraft_ray._engine.manager.held_runs import HeldRuns
-from agentraft_ray._engine.manager.needs import Need, find_need
+from agentraft_ray._engine.manager.needs import RunNeed, find_need
 from agentraft_ray._engine.manager.parking import RunParker
 from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import OUTAGES, BackgroundTasks
@@ -339,7 +339,8 @@ class RunRestorer(Generic[P]):
                 if refusal is None:
                     raise
                 raise refusal.as_error(run_id) from None
-        if self._enters_service(pending) or self._recovery.known.get(run_id) is None:
+        has_new_code = self._enters_service(pending) or run_id in self._held.successors
+        if has_new_code or self._recovery.known.get(run_id) is None:
             await check_outputs_readable(self._logs, run_id, hosted.compiled)
         return hosted
 
@@ -355,18 +356,18 @@ class RunRestorer(Generic[P]):
         owner = state.token.owner
         changed = Condition(lambda now: now.index != state.index)
         need = await find_need(self._logs, run_id, waits, state)
-        if needs_operator(waits) or (need is Need.RESUME and pending.is_adoption):
+        if needs_operator(waits) or (need is RunNeed.RESUME and pending.is_adoption):
             return _Watch(changed)
         if (
             owner == self._owner.id
-            or need in (Need.OWNER, Need.RESUME)
+            or need in (RunNeed.OWNER, RunNeed.RESUME)
             or await self._logs.store.inbox(run_id)
         ):
             return None
         # The owner may have stopped holding the run without giving up its lease, so commands are
         # watched for as well.
         decided = changed._replace(commands=True)
-        if need is Need.DECISION:
+        if need is RunNeed.DECISION:
             return _Watch(decided)
         left_s = pending.yields_until - asyncio.get_running_loop().time()
         if left_s <= 0 or not await self._logs.store.lease_alive(owner):

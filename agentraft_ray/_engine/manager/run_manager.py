@@ -216,6 +216,7 @@ class RunManager(Generic[P]):
         self.restart = self._restorer.restart
         self.find_orphans = orphans.find_orphans
         self.adopt_orphans = orphans.adopt_orphans
+        self.hand_over = self._unloader.hand_over
         self.take_over = orphans.take_over
         self.resume_lost = orphans.resume_lost
         self.may_be_taken_over = self._ownership.may_be_taken_over

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Generic
 
 from agentraft_ray._engine.append_queue import AppendQueue
@@ -11,7 +11,8 @@ from agentraft_ray._engine.managed_run import ManagedRun, P, UnloadedRun
 from agentraft_ray._engine.manager.held_runs import HeldRuns
 from agentraft_ray._engine.manager.restoring import RunRestorer
 from agentraft_ray._engine.scheduler import Scheduler
-from agentraft_ray._protocol.records import waits_only_for_humans
+from agentraft_ray._protocol.records import needs_human, needs_operator, waits_only_for_humans
+from agentraft_ray._util.identity import is_single_run
 from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreError
@@ -55,6 +56,41 @@ class RunUnloader(Generic[P]):
             del self._latest[run_id]
             if (oldest := self._held.active.get(run_id)) and self._can_unload(oldest):
                 self._unload(oldest)
+
+    def hand_over(self, successor: P, is_retired: Callable[[P], bool]) -> None:
+        """Let a later release continue the single waiting runs of retired releases.
+
+        A cluster's manager outlives the replicas of a service, and would otherwise keep continuing
+        their runs with their code. A run that waits for a human is not claimed until it has work.
+        """
+        held = self._held
+        is_replaced = {successor.identity: False}
+        for run_id, run in [*held.active.items(), *held.unloaded.items()]:
+            old = run.hosted
+            if old.identity not in is_replaced:
+                is_replaced[old.identity] = (
+                    is_retired(old)
+                    and successor.plan.is_release_of(old.plan)
+                    and not successor.plan.find_losses(old.plan)
+                )
+            # A run that the successor has refused has returned to its own release, and stays there.
+            was_refused = held.successors.get(run_id) == successor.identity
+            is_due = is_replaced[old.identity] and is_single_run(run_id) and not was_refused
+            if is_due and self._replace_pipeline(run_id, successor):
+                held.successors[run_id] = successor.identity
+
+    def _replace_pipeline(self, run_id: str, hosted: P) -> bool:
+        """Give a run another pipeline if it is waiting, and return True if it was."""
+        run = self._held.active.get(run_id)
+        if run is not None and self._can_unload(run):
+            self._unload(run)
+        elif run is not None and _waits_for_timer(run):
+            self._restorer.restart(run_id, hosted)
+            return True
+        unloaded = self._held.unloaded.get(run_id)
+        if unloaded is not None:
+            unloaded.hosted = hosted
+        return unloaded is not None
 
     def _can_unload(self, run: ManagedRun[P]) -> bool:
         machine = run.machine
@@ -118,3 +154,10 @@ class RunUnloader(Generic[P]):
                 inboxes.get(run_id) or meta is None or meta.head != run.head
             ):
                 self._restorer.reload(run_id)
+
+
+def _waits_for_timer(run: ManagedRun[P]) -> bool:
+    waits = run.state.parked
+    if not waits or needs_operator(waits) or run.is_draining:
+        return False
+    return not needs_human(waits, run.machine.wake_at) and run.machine.idle

@@ -25,7 +25,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
     encode_record,
 )
-from agentraft_ray._protocol.releases import Refusal, find_refusal, join_changes
+from agentraft_ray._protocol.releases import ReleaseRefusal, find_refusal, join_changes
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray._values.codec import Codec, decode_output, encode_output
@@ -678,16 +678,18 @@ def find_conflict(state: RunState, task: TaskRecord, plan: Plan) -> RunIdConflic
         return _conflict(state.run_id, "pipeline", refusal)
     changes = list(_changes(state.task, task))
     if refusal is None:
-        return _conflict(state.run_id, "task", Refusal(join_changes(changes), _USE_ANOTHER_ID))
-    both = Refusal(join_changes([*changes, refusal.changed]), _USE_ANOTHER_ID)
+        return _conflict(
+            state.run_id, "task", ReleaseRefusal(join_changes(changes), _USE_ANOTHER_ID)
+        )
+    both = ReleaseRefusal(join_changes([*changes, refusal.changed]), _USE_ANOTHER_ID)
     return _conflict(state.run_id, "task and pipeline", both)
 
 
 def _unknown_conflict(run_id: str) -> RunIdConflict:
-    return _conflict(run_id, "task or pipeline", Refusal("", _USE_ANOTHER_ID))
+    return _conflict(run_id, "task or pipeline", ReleaseRefusal("", _USE_ANOTHER_ID))
 
 
-def _conflict(run_id: str, subject: str, refusal: Refusal) -> RunIdConflict:
+def _conflict(run_id: str, subject: str, refusal: ReleaseRefusal) -> RunIdConflict:
     changed = f" ({refusal.changed})" if refusal.changed else ""
     return RunIdConflict(
         f"run {run_id!r} already exists with a different {subject}{changed}. {refusal.remedy}",
