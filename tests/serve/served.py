@@ -65,6 +65,8 @@ memo = Pipeline(
     ],
     name="memo",
 )
+shorter_memo = Pipeline([memo.steps[0], memo.steps[2]], name="memo")
+longer_memo = Pipeline([*memo.steps, Step("file", lambda ctx: "filed")], name="memo")
 tickets = Pipeline(
     [Step("book", lambda ctx: "booked: " + ctx.ask("Book it for 900 EUR?", ("book", "wait")))],
     name="tickets",

@@ -481,6 +481,21 @@ async def test_server_adopts_ownerless_runs() -> None:
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting"
 
 
+@pytest.mark.slow
+async def test_new_release_continues_runs_that_it_can(caplog: pytest.LogCaptureFixture) -> None:
+    store = InMemoryCheckpointStore(limits=LIMITS)
+    async with served(store) as server:
+        await server.submit("memo", run_id="r")
+        await server.status("r", "waiting")
+    async with served(store, pipelines={"memo": f"{HERE}:shorter_memo"}) as server:
+        await server.client.post("/v1/runs/r/accept", json={"step": "publish"})
+        while "'draft' was removed" not in caplog.text:
+            await asyncio.sleep(0.01)
+    async with served(store, pipelines={"memo": f"{HERE}:longer_memo"}) as server:
+        run = await server.status("r", "succeeded")
+    assert (run["committed"], run["steps"]) == (4, 4)
+
+
 # Event streams.
 
 

@@ -65,8 +65,9 @@ class RunUnloader(Generic[P]):
         """
         held = self._held
         is_replaced = {successor.identity: False}
-        for run_id, run in [*held.active.items(), *held.unloaded.items()]:
-            old = run.hosted
+        pipelines = {run_id: run.hosted for run_id, run in held.active.items()}
+        pipelines |= {run_id: run.hosted for run_id, run in held.unloaded.items()}
+        for run_id, old in pipelines.items():
             if old.identity not in is_replaced:
                 is_replaced[old.identity] = (
                     is_retired(old)
