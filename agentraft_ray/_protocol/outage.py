@@ -3,7 +3,8 @@
 If the request cannot have had an effect, or is safe to repeat, waiting uses no retries. Otherwise
 the retries are spread over the outage. Runs that wait for the same service share a circuit breaker,
 so that only one of them probes the service. After a time limit, a run waits for a human to resume
-it.
+it. An invalid key or an unknown model opens no breaker, because other runs may use other keys and
+models.
 """
 
 from __future__ import annotations
@@ -54,14 +55,12 @@ def wait(run: Run, attempt: Attempt) -> None:
     """Wait before retrying the service, or wait indefinitely if the outage has lasted too long."""
     assert attempt.outage is not None
     attempt.outage_since = attempt.outage_since or run.now
-    # Every run would hit this error, so it counts toward opening the step's breaker.
+    run.release(attempt, "released")
     if attempt.outage.needs_operator:
-        run.release(attempt, "failure")
         run.release_probe(attempt, "released")
         attempt.phase = Phase.OUTAGE
         attempt.due = None
         return
-    run.release(attempt, "released")
     delay_s = pause_s(run, attempt, attempt.outage.retry_after_s)
     open_breaker(run, attempt, attempt.outage, delay_s)
     wait_until(run, attempt, run.now + delay_s)
@@ -108,13 +107,15 @@ def ended(run: Run, attempt: Attempt) -> None:
 def open_breaker(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> None:
     """Open the service's breaker, so that no waiting run probes it for `for_s` seconds."""
     run.release_probe(attempt, "released")
-    if run.policies.breaker:
+    if run.policies.breaker and not outage.needs_operator:
         run.command(OpenBreaker(scope(run, attempt.step, outage), for_s))
 
 
 def scope(run: Run, step: int, outage: Outage) -> str:
     """Return the name of the circuit breaker shared by all runs that wait for this service."""
-    return SCOPE + (outage.endpoint or run.plan.scope(step))
+    service = SCOPE + (outage.endpoint or run.plan.scope(step))
+    # An exhausted quota belongs to one account, so it must not delay the probes of the others.
+    return f"{service} (quota)" if outage.kind is FaultKind.QUOTA else service
 
 
 def pause_s(run: Run, attempt: Attempt, requested_delay_s: float | None = None) -> float:

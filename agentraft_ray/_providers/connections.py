@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, TypeVar
@@ -36,8 +35,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-
-_MAX_REQUEST_S = 600.0  # A discarded client stays open this long, for its requests in flight.
 
 
 class ProviderClient(Protocol):
@@ -68,7 +65,9 @@ class ProviderConnections:
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}
         self.renewed: set[Hashable] = set()  # The keys whose credentials have been rejected.
-        self._discarded: dict[ProviderClient, float] = {}  # The values are monotonic times.
+        # A client whose credentials were rejected is closed after its last request in flight.
+        self._discarded: set[asyncio.Future[ProviderClient]] = set()
+        self._requests = Counter[asyncio.Future[ProviderClient]]()
         self._keeper: AsyncGenerator[None, None] | None = None
 
     @property
@@ -99,6 +98,11 @@ class ProviderConnections:
 
         If `make` raises, the exception propagates and the next call tries again.
         """
+        return await asyncio.shield(await self._start_creation(key, make))
+
+    async def _start_creation(
+        self, key: Hashable, make: Callable[[], Awaitable[ProviderClient]]
+    ) -> asyncio.Future[ProviderClient]:
         if self._keeper is None:
             self._keeper = self._closing_with_the_loop()
             await anext(self._keeper)
@@ -106,7 +110,7 @@ class ProviderConnections:
         if found is None:
             found = self._clients[key] = asyncio.ensure_future(make())
             found.add_done_callback(lambda creation: self._forget_failed(key, creation))
-        return await asyncio.shield(found)
+        return found
 
     async def use(
         self,
@@ -118,33 +122,30 @@ class ProviderConnections:
 
         A client reads its credentials only once, so later calls get a new client if they fail.
         """
-        client = await self.client(key, make)
+        creation = await self._start_creation(key, make)
+        self._requests[creation] += 1
         try:
-            return await send(client)
+            return await send(await asyncio.shield(creation))
         except Exception as error:
-            if model_fault(error) in CREDENTIAL_FAULTS and client not in self._discarded:
-                self._discarded[client] = time.monotonic()
-                self._clients.pop(key, None)
+            if model_fault(error) in CREDENTIAL_FAULTS and self._clients.get(key) is creation:
+                self._discarded.add(self._clients.pop(key))
                 self.renewed.add(key)
-                await self._close_discarded(_MAX_REQUEST_S)
             raise
-
-    async def _close_discarded(self, min_age_s: float) -> None:
-        for client, since in list(self._discarded.items()):
-            if time.monotonic() - since >= min_age_s:
-                await client.close()
-                self._discarded.pop(client, None)
+        finally:
+            self._requests[creation] -= 1
+            if not self._requests[creation]:
+                del self._requests[creation]
+                if creation in self._discarded:
+                    self._discarded.remove(creation)
+                    await _close_client(creation)
 
     async def close(self) -> None:
         """Close all clients. Later calls create new ones."""
-        clients = list(self._clients.values())
+        clients = [*self._clients.values(), *self._discarded]
         self._clients = {}
-        await self._close_discarded(0.0)
+        self._discarded = set()
         for creation in clients:
-            if creation.done() and not creation.cancelled() and creation.exception() is None:
-                await creation.result().close()
-            else:
-                creation.cancel()
+            await _close_client(creation)
 
     def _forget_failed(self, key: Hashable, creation: asyncio.Future[ProviderClient]) -> None:
         if (creation.cancelled() or creation.exception() is not None) and self._clients.get(
@@ -163,6 +164,13 @@ class ProviderConnections:
         finally:
             self._keeper = None
             await self.close()
+
+
+async def _close_client(creation: asyncio.Future[ProviderClient]) -> None:
+    if creation.done() and not creation.cancelled() and creation.exception() is None:
+        await creation.result().close()
+    else:
+        creation.cancel()
 
 
 def _no_op() -> None:

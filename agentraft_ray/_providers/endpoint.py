@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from typing import Literal, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from agentraft_ray._providers.base import Completion, is_shared_context_full
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.limited_calls import PermitTimeout, limited, priority_of
@@ -26,10 +28,9 @@ _FAILURES = frozenset(
         FaultKind.CONNECTION,
         FaultKind.SERVER_ERROR,
         FaultKind.OVERLOADED,
-        FaultKind.AUTH,
     }
 )
-_PAUSING_FAULTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
+_PAUSING_FAULTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.OVERLOADED})
 
 # A request waits through a pause that is shorter than this. A longer pause suspends the step.
 _GRACE_S = 2.0
@@ -250,7 +251,7 @@ class Endpoint:
     ) -> tuple[T | VerifierFault, Outcome]:
         """Update the endpoint's state from a response.
 
-        Return the response, with a retry delay if it pauses the endpoint, and its outcome for the
+        Return the response, with a retry delay if its sender must pause, and its outcome for the
         breaker.
         """
         now = asyncio.get_running_loop().time()
@@ -260,6 +261,12 @@ class Endpoint:
             )
             self._limited_in_a_row = 0
             return answer, "success"
+        # These faults concern one account, and other requests to this model may use another.
+        if answer.kind is FaultKind.AUTH:
+            return answer, "released"
+        if answer.kind is FaultKind.QUOTA:
+            delay_s = min(_MAX_RETRY_AFTER_S, answer.retry_after_s or QUOTA_PAUSE_S)
+            return replace(answer, retry_after_s=delay_s), "released"
         if is_shared_context_full(answer):
             self._serial_until = now + _SERIAL_S
         pause_s = self._pause_s(answer)
@@ -267,9 +274,7 @@ class Endpoint:
             self.window = 1
             self._last_error = f"{answer.kind.value} ({answer.message})"
             guard.open_for(self.name, self.limits, pause_s)
-            return VerifierFault(
-                answer.kind, answer.message, answer.source, pause_s, answer.status
-            ), "released"
+            return replace(answer, retry_after_s=pause_s), "released"
         if answer.kind in _FAILURES:
             self.window = max(1, self.window // 2)
             self._last_error = f"{answer.kind.value} ({answer.message})"
@@ -284,8 +289,6 @@ class Endpoint:
             return min(_MAX_RETRY_AFTER_S, fault.retry_after_s)
         if fault.kind is FaultKind.OVERLOADED:  # a single overload only counts toward the breaker
             return None
-        if fault.kind is FaultKind.QUOTA:
-            return QUOTA_PAUSE_S
         self._limited_in_a_row += 1
         doubled_s = RATE_LIMIT_PAUSE_S * 2.0 ** min(self._limited_in_a_row - 1, 30)
         return min(_MAX_RATE_LIMIT_PAUSE_S, doubled_s)

@@ -250,8 +250,8 @@ def outage_of(
 
     Bugs in the code and permanently rejected requests are not outages. Neither are the exceptions
     whose `id` is in `ignored`. `model_fault` decides if `is_model_call` is set or a provider's
-    client raised the error. An invalid key or unknown model is an outage, because it affects every
-    run.
+    client raised the error. An invalid key or unknown model is an outage, because the input is
+    not at fault.
 
     >>> outage_of(ConnectionRefusedError(111, "Connection refused")).is_harmless
     True

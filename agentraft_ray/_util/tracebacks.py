@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import subprocess
 import sys
@@ -12,7 +13,18 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-__all__ = ["at_work", "brief", "chain_of", "described", "location_of", "text_of", "without_secrets"]
+from agentraft_ray._util.echoed_keys import find_keys, mask_keys
+
+__all__ = [
+    "at_work",
+    "brief",
+    "chain_of",
+    "described",
+    "location_of",
+    "mask_sent_keys",
+    "text_of",
+    "without_secrets",
+]
 
 MAX_DESCRIPTION_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 2_000
@@ -67,7 +79,7 @@ def text_of(error: BaseException) -> str:
     text = _encodable("".join(trace.format()).strip())
     if len(text) > _MAX_SEARCHED_CHARS:  # Searching a long text for secrets is slow.
         text = text[: _MAX_SEARCHED_CHARS // 2] + text[-_MAX_SEARCHED_CHARS // 2 :]
-    text = without_secrets(text)
+    text = without_secrets(mask_sent_keys(text, error))
     if len(text) <= MAX_TRACEBACK_CHARS:
         return text
     head = MAX_TRACEBACK_CHARS // 4
@@ -77,6 +89,16 @@ def text_of(error: BaseException) -> str:
 def without_secrets(text: str) -> str:
     """Mask passwords, keys and tokens in the URLs and authorization headers within `text`."""
     return _BEARER.sub(r"\1 ***", _URL.sub(lambda found: found[1] + _mask_address(found[2]), text))
+
+
+def mask_sent_keys(text: str, error: BaseException) -> str:
+    """Mask the API keys in the text of an exception, such as the key of its failed request."""
+    keys: list[str] = []
+    cause: Any
+    for cause in chain_of(error):
+        with contextlib.suppress(Exception):  # Most exceptions have no response.
+            keys += find_keys(cause.response.request.headers)
+    return mask_keys(text, keys)
 
 
 def chain_of(error: BaseException) -> Iterator[BaseException]:
@@ -152,7 +174,7 @@ def _one_line(error: BaseException, max_chars: int) -> str:
     message = _truncate(
         "".join(traceback.format_exception_only(error)).strip() + _stderr_tail(error), 4 * max_chars
     )
-    message = _truncate(without_secrets(message), max_chars)
+    message = _truncate(without_secrets(mask_sent_keys(message, error)), max_chars)
     location = location_of(error)
     return f"{message} ({location})" if location else message
 

@@ -36,7 +36,7 @@ Outcome = Literal[
 ]
 """The outcome of the work done under a permit.
 
-- "failure": a service failed in a way that affects all runs, such as a refused key.
+- "failure": a model's provider failed in a way that affects all runs, such as a server error.
 - "rejected": the output was rejected, and a retry follows.
 - "exhausted": the last attempt was rejected.
 - "disputed": the voters of the last stage did not agree.

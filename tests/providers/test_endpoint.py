@@ -79,7 +79,7 @@ def fault(kind: FaultKind, after_s: float | None = None) -> VerifierFault:
         (FaultKind.CONNECTION, "failure"),
         (FaultKind.SERVER_ERROR, "failure"),
         (FaultKind.OVERLOADED, "failure"),
-        (FaultKind.AUTH, "failure"),
+        (FaultKind.AUTH, "released"),
         (FaultKind.BAD_REQUEST, "success"),
         (FaultKind.TOO_LONG, "success"),
         (FaultKind.FILTERED, "success"),
@@ -96,7 +96,7 @@ async def test_only_provider_failures_count_toward_the_breaker(
     answer = await Endpoint("p:m", LIMITS).ask(guard, sending(fault(kind)), 5.0)
     assert isinstance(answer, VerifierFault)
     assert guard.outcomes == [outcome]
-    assert bool(guard.pauses) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
+    assert bool(guard.pauses) is (kind is FaultKind.RATE_LIMITED)
 
 
 async def test_overload_pauses_endpoint_only_with_retry_after() -> None:
@@ -105,7 +105,7 @@ async def test_overload_pauses_endpoint_only_with_retry_after() -> None:
     assert (answer, guard.pauses) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
     await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
     quota = await limiter.ask(guard, sending(fault(FaultKind.QUOTA)), 5.0)
-    assert guard.pauses == [7.0, QUOTA_PAUSE_S]
+    assert guard.pauses == [7.0]
     assert isinstance(quota, VerifierFault)
     assert quota.retry_after_s == QUOTA_PAUSE_S
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
 from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
 from agentraft_ray._providers.responses.values import error_in
+from agentraft_ray._util.echoed_keys import mask_keys
 from agentraft_ray._util.outages import causes_of, http_response_of, model_fault
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
 from agentraft_ray.taxonomy import FaultKind
@@ -31,13 +32,19 @@ _SDK_ERRORS = {"openai": "OpenAIError", "anthropic": "AnthropicError"}
 class ErrorResponse(AgentRaftError):
     """A response with an error status, as the journal classifies and records it.
 
-    The hook turns it into a response again, so that the SDK raises its own exception.
+    The hook turns it into a response again, so that the SDK raises its own exception. The
+    `keys` of the request are masked in its text.
     """
 
     def __init__(
-        self, request: ModelRequest, status: int, headers: Mapping[str, str], content: bytes
+        self,
+        request: ModelRequest,
+        status: int,
+        headers: Mapping[str, str],
+        content: bytes,
+        keys: Iterable[str] = (),
     ) -> None:
-        self.text = content[:_MAX_BODY_BYTES].decode(errors="replace")
+        self.text = mask_keys(content[:_MAX_BODY_BYTES].decode(errors="replace"), keys)
         # The journal records only plain attributes, so it omits this view.
         self.headers = MappingProxyType({name.lower(): value for name, value in headers.items()})
         body = decoded(content)

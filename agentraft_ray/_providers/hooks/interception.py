@@ -26,6 +26,7 @@ from agentraft_ray._providers.hooks.exchange import (
 from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS, model_request, with_body
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.echoed_keys import find_keys
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import AgentRaftError
 
@@ -175,7 +176,8 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
             if not 200 <= status < 300:
                 exchange.refused(status)
                 if exchange.is_recorded:
-                    raise ErrorResponse(request, status, headers, await call.read())  # noqa: TRY301
+                    keys = find_keys(call.headers)
+                    raise ErrorResponse(request, status, headers, await call.read(), keys)  # noqa: TRY301
             elif request.is_streamed:
                 call.tap(StreamTap(exchange, lambda: _raising(request)))
                 if exchange.is_recorded:

@@ -31,7 +31,7 @@ export async function revealBreakers() {
 export async function breakersPage(main, signal) {
   const board = h("div");
   replace(main, h("section", { class: "card", "aria-label": "Breakers" }, h("h1", {}, "Breakers"),
-    h("p", { class: "dim" }, "A step's breaker opens when nearly all recent runs are rejected, or after repeated failures such as a refused key. Rejections are listed as failures only if failure_threshold is set. A model's breaker opens when its requests keep failing."), board));
+    h("p", { class: "dim" }, "A step's breaker opens when nearly all recent runs are rejected. Rejections are listed as failures only if failure_threshold is set. A model's breaker opens when its requests keep failing."), board));
   const looks = { closed: "succeeded", open: "failed", half_open: "waiting" };
   await keepReading("/v1/breakers", signal, (breakers) => replace(board, breakers.length ? table(
     ["scope", "state", "recent failures", "next retry"],

@@ -123,12 +123,12 @@ def blames_all_failures(causes_of: Any) -> Any:
     return lambda self, error, is_outage: causes_of(self, error, is_outage=False)
 
 
-def spares_the_breaker(wait: Any) -> Any:
-    def wait_released(run: Run, attempt: Any) -> None:
-        run.release(attempt, "released")
+def opens_the_breaker(wait: Any) -> Any:
+    def wait_and_count(run: Run, attempt: Any) -> None:
+        run.release(attempt, "failure")
         wait(run, attempt)
 
-    return wait_released
+    return wait_and_count
 
 
 def awaits_the_end_of_the_child(run: Any) -> Any:
@@ -257,7 +257,7 @@ BUGS: dict[str, Bug] = {
         (RunningStep, "clock_stopped", lambda _: lambda self: contextlib.nullcontext())
     ),
     "final_error_retried": planted((step_runner, "is_final", always(False))),
-    "invalid_key_spares_the_breaker": planted((outage, "wait", spares_the_breaker)),
+    "invalid_key_opens_the_breaker": planted((outage, "wait", opens_the_breaker)),
     "waiting_child_holds_its_parent": planted((ChildRuns, "run", awaits_the_end_of_the_child)),
     "approved_call_is_no_effect": planted(
         (

@@ -88,7 +88,7 @@ def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> No
         "child suspends its parent",
         "suspended for an outage",
         "rolled back",
-        "breaker opened",
+        "key refused",
     }
     expected |= {
         f"verdict {outcome}" for outcome in ("pass", "block", "error", "abstain", "refused")

@@ -400,7 +400,7 @@ class Process:
                 await self._coordinator.answer(run, answer, question=question)
 
     async def _check_breaker(self) -> None:
-        """Check that an invalid key opens the step's breaker, so that later runs wait for it."""
+        """Check that an invalid key opens no breaker, so that it delays no later run."""
         requests = []
 
         async def request() -> None:
@@ -417,13 +417,13 @@ class Process:
             await coordinator.run(Task("simulate", id=f"other{number}"))
             for number in range(_BREAKER_RUNS)
         ]
-        self.world.seen["breaker opened"] += 1
+        self.world.seen["key refused"] += 1
         if (
             not all(result.is_parked for result in results)
-            or requests[-1] - requests[0] < _COOLDOWN_S
+            or requests[-1] - requests[0] >= _COOLDOWN_S
         ):
             self.world.fail(
-                "an error that affects every run opens the breaker",
+                "an invalid key stops only the runs that use it",
                 f"{len(requests)} requests, {results[-1].waiting_for}",
             )
 

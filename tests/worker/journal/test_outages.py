@@ -211,7 +211,7 @@ async def test_input_specific_error_fails_run_instead_of_waiting(error: Exceptio
     assert result.error_kind == "MaxRetriesExceeded"
 
 
-async def test_invalid_key_opens_the_breaker() -> None:
+async def test_invalid_key_opens_no_breaker() -> None:
     service = Service(
         model=[client_error(openai.AuthenticationError, 401, "Incorrect API key provided.")] * 10
     )
@@ -221,6 +221,5 @@ async def test_invalid_key_opens_the_breaker() -> None:
         cooldown_seconds=600,
     ) as coordinator:
         results = [await coordinator.run(Task(f"row {number}")) for number in range(10)]
-    assert [result.status for result in results[:5]] == ["waiting"] * 5
-    assert {result.error_kind for result in results[5:]} == {"CircuitBreakerOpen"}
-    assert len(service.calls) == 5
+    assert [result.status for result in results] == ["waiting"] * 10
+    assert len(service.calls) == 10

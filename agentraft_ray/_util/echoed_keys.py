@@ -1,0 +1,45 @@
+"""The masking of API keys that a provider repeats in an error message, in whole or in part."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+__all__ = ["find_keys", "mask_keys"]
+
+_MASK = "[key]"
+_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
+# A shorter key is a placeholder for a local server, and may be an ordinary word.
+_MIN_KEY_CHARS = 8
+_WORD = r"[\w*.…-]*[\w*]"
+# The first group of each pattern is kept.
+_ECHOES = (
+    re.compile(rf"(API key provided: |API key ?= ?|api_key:(?=\w)){_WORD}", re.IGNORECASE),
+    # The provider has masked the middle or the start of the key.
+    re.compile(
+        rf"(\b(?:api_?)?key\b[^\n*]{{0,40}}?[ '\"`])(?=[\w-]*(?:\*{{3}}|\w(?:\.{{3}}|…)\w)){_WORD}",
+        re.IGNORECASE,
+    ),
+    re.compile(rf"(\b)sk-(?=[\w-]*(?:\*|\.{{3}}|…)|[\w-]{{20}}){_WORD}"),
+)
+
+
+def find_keys(headers: Mapping[str, str]) -> list[str]:
+    """Return the credentials in a request's headers, whose names are not case-sensitive."""
+    return [str(headers[name]).rpartition(" ")[2] for name in _HEADERS if name in headers]
+
+
+def mask_keys(text: str, keys: Iterable[str] = ()) -> str:
+    """Return `text` without the given keys, and without any key that a provider has quoted.
+
+    >>> mask_keys("Incorrect API key provided: sk-proj-****a1B2. See your account.")
+    'Incorrect API key provided: [key]. See your account.'
+    >>> mask_keys("The API key is invalid: tenant-7-secret", ["tenant-7-secret"])
+    'The API key is invalid: [key]'
+    """
+    for key in keys:
+        if len(key) >= _MIN_KEY_CHARS:
+            text = text.replace(key, _MASK)
+    for echo in _ECHOES:
+        text = echo.sub(rf"\1{_MASK}", text)
+    return text
