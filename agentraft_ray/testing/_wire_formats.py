@@ -60,7 +60,19 @@ class Reply:
         verdict: A verdict, sent as JSON text or as tool arguments, depending on the request.
         text: Text that is sent unchanged.
         stop: The provider's stop reason. An empty string selects its usual one.
+        calls: The arguments of further calls of the tool that carries a verdict.
+        refusal: The text with which the model declines to answer.
+        tokens: The input and output tokens to report.
+        tokens_cached: The input tokens that were read from the prompt cache.
+        tokens_cache_write: The input tokens that were written to the prompt cache.
+        tokens_reasoning: The tokens that were used for reasoning.
         status: The HTTP status. Any status but 200 sends an error with `code` and `message`.
+        code: The provider's code for an error, such as "invalid_api_key".
+        message: The text of an error.
+        details: The details of an error of Gemini.
+        headers: Further HTTP headers, such as "retry-after".
+        delay_s: The delay before the response, in seconds.
+        scores: The scores of Bedrock's ApplyGuardrail, by filter. Each threshold is 0.7.
         body: A raw body that replaces the generated one.
         cut_after: The number of body bytes after which the server closes the connection.
         tools: The name and arguments of each tool to call. Arguments that are a string are sent
@@ -79,7 +91,7 @@ class Reply:
     verdict: dict[str, Any] | None = None
     text: str = ""
     stop: str = ""
-    calls: tuple[Any, ...] = ()  # The arguments of additional tool calls.
+    calls: tuple[Any, ...] = ()
     tools: tuple[tuple[str, dict[str, Any] | str], ...] = ()
     refusal: str = ""
     tokens: tuple[int, int] = (120, 30)
@@ -89,12 +101,11 @@ class Reply:
     status: int = 200
     code: str = ""
     message: str = ""
-    details: tuple[dict[str, Any], ...] = ()  # Gemini error details.
+    details: tuple[dict[str, Any], ...] = ()
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | None = None
     delay_s: float = 0.0
     cut_after: int | None = None
-    # The scores for Bedrock's ApplyGuardrail. Each threshold is 0.7.
     scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})
     call_ids: tuple[str, ...] = ()
     blocks: tuple[dict[str, Any], ...] = ()
