@@ -25,34 +25,34 @@ Reviewer = Callable[[str], str]
 async def run_answering(
     coordinator: Coordinator, logs: RunLogs, task: Task, answer: Reviewer | None
 ) -> RunResult:
-    """Run a task, and answer its questions and those of its child runs.
+    """Run a task, grant its steps' approvals and answer its questions, also in child runs.
 
-    Return when the run finishes, or when it waits for something other than an answer.
+    Return when the run finishes, or when it waits for anything else.
     """
     result = await coordinator.run(task)
-    while (
-        answer is not None
-        and result.is_parked
-        and (questions := await _open_questions(logs, task.id))
-    ):
-        for run_id, question_id, text in questions:
-            await coordinator.answer(run_id, answer(text), question=question_id)
+    while result.is_parked and await _decide(coordinator, logs, task.id, answer):
         result = await coordinator.resume(task.id)
     return result
 
 
-async def _open_questions(logs: RunLogs, run_id: str) -> list[tuple[str, str, str]]:
+async def _decide(
+    coordinator: Coordinator, logs: RunLogs, run_id: str, answer: Reviewer | None
+) -> bool:
+    """Act as the reviewer of a run and its children. Return whether anything was decided."""
     state = await logs.fold(run_id)
     if state.finished is not None:
-        return []
-    found = [
-        (run_id, wait.id, wait.question.text)
-        for wait in open_waits(state)
-        if wait.about == "question"
-    ]
+        return False
+    has_decided = False
+    for wait in open_waits(state):
+        if wait.about == "question" and answer is not None:
+            await coordinator.answer(run_id, answer(wait.question.text), question=wait.id)
+            has_decided = True
+        elif wait.about != "question" and wait.cause == "approval":
+            await coordinator.accept(run_id, state.plan.name(wait.step), by="replay test")
+            has_decided = True
     for child in state.children:
-        found += await _open_questions(logs, child)
-    return found
+        has_decided |= await _decide(coordinator, logs, child, answer)
+    return has_decided
 
 
 class CrashingHost:

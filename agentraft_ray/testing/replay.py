@@ -84,7 +84,8 @@ async def interrupt_at_call(
 
     Calls are numbered from 1 in the order in which they finish, across all steps and child runs.
     Each `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run` counts, and so does each model call, tool
-    call and approval of an agent.
+    call and approval of an agent. The approvals of `needs_approval` and `approve_before` are
+    granted.
 
     Args:
         make_coordinator: Takes a store and returns `wrap(pipeline, store=store, ...)`, without
@@ -126,6 +127,9 @@ async def check_replay(
     Models and services must therefore respond in the same way in every run. If an effect is running
     when a call finishes, the crash waits for that effect, because only a human could tell whether
     it happened.
+
+    The approvals of `needs_approval` and `approve_before` are granted, as in `evaluate`. An output
+    that has failed its verification is never accepted.
 
     Args:
         make_coordinator: See `interrupt_at_call`.

@@ -197,3 +197,31 @@ async def test_recorded_call_may_not_repeat_its_side_effects() -> None:
         await check_replay(
             coordinator_for(step, limits=Limits(_replay_idle_s=0.05)), TASK, side_effects=log
         )
+
+
+@pytest.mark.parametrize("option", ["needs_approval", "approve_before"])
+@pytest.mark.parametrize("in_child", [False, True])
+async def test_approvals_are_granted(option: str, in_child: bool) -> None:
+    options: dict[str, Any] = {option: True}
+    pipeline = Pipeline([Step("order", shop([]), **options), Step("again", shop([]))], "shop")
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(pipeline, {})
+
+    def make(store: Any) -> Any:
+        steps = Pipeline([Step("parent", parent)]) if in_child else pipeline
+        return wrap(steps, store=store, verifier=RulesVerifier())
+
+    assert (await check_replay(make, TASK)).result.output == ["price", "pay"]
+
+
+async def test_rejected_output_is_not_approved() -> None:
+    step = Step(
+        "order",
+        shop([]),
+        verifier=lambda output: False,
+        needs_approval=True,
+        max_retries=0,
+    )
+    with pytest.raises(AssertionError, match="must succeed"):
+        await check_replay(lambda store: wrap(step, store=store), TASK)
