@@ -13,6 +13,7 @@ _ENCODED_MEDIA = re.compile(r"data:[\w/.+-]+;base64,|[A-Za-z0-9+/_-]{1024}")
 _MAX_DEPTH = 24
 _DEFAULT_OUTPUT_TOKENS = 1_024
 _MAX_LOST_OUTPUT_TOKENS = 1_024
+_SETTINGS = ("inferenceConfig", "generationConfig", "generation_config")
 _OUTPUT_LIMITS = (
     "max_tokens",
     "max_completion_tokens",
@@ -53,7 +54,7 @@ def output_tokens_of(body: Json) -> int:
 
 
 def _limit_of(body: Json) -> int:
-    for settings in (body, body.get("inferenceConfig"), body.get("generationConfig")):
+    for settings in (body, *map(body.get, _SETTINGS)):
         for key in _OUTPUT_LIMITS:
             if isinstance(settings, Mapping) and isinstance(limit := settings.get(key), int):
                 return limit if limit > 0 else _DEFAULT_OUTPUT_TOKENS

@@ -15,6 +15,7 @@ from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.prices import PriceTable, usd_of, warn_estimated, warn_unpriced
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage
 from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import Cost
 
 __all__ = ["RequestCosts"]
@@ -45,6 +46,14 @@ class RequestCosts:
 
     def charge(self, response: ModelResponse | None) -> tuple[Cost, ModelUsage] | None:
         """Return the cost and usage of a response, which may be lost, or None if it is free."""
+        if not self._request.is_readable:
+            warn_once(
+                "AgentRaft cannot read the usage of the operation %s of model %r, so the run's "
+                "cost is unknown.",
+                self._request.operation,
+                self._request.model,
+            )
+            return Cost(0, None), ModelUsage("", "", 0, 0)
         usage = None if response is None else response.usage
         if usage is None or not usage.input_tokens + usage.output_tokens:
             if response is not None and _is_refused(response):

@@ -91,7 +91,8 @@ def codec_of(request: ModelRequest) -> AwsEvents | ServerSentEvents:
     """Return a new codec for the response to a request."""
     if request.wire in ("converse", "invoke_model"):
         return AwsEvents(has_chunks=request.wire == "invoke_model")
-    return ServerSentEvents(b"data: [DONE]\n\n" if request.wire == "openai_chat" else b"")
+    has_marker = request.wire in ("openai_chat", "interactions")
+    return ServerSentEvents(b"data: [DONE]\n\n" if has_marker else b"")
 
 
 class StreamTap:

@@ -50,6 +50,7 @@ class ModelRequest:
         is_streamed: Whether the response is a stream of events.
         is_async: Whether the caller awaits the call. Otherwise it blocks its thread.
         service_tier: The requested tier, such as "priority".
+        is_readable: False if the response has no usage in a known format, so the cost is unknown.
     """
 
     provider: str
@@ -61,6 +62,7 @@ class ModelRequest:
     is_streamed: bool
     is_async: bool
     service_tier: str | None = None
+    is_readable: bool = True
 
     @property
     def is_conversation(self) -> bool:

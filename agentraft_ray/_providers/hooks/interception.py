@@ -23,7 +23,13 @@ from agentraft_ray._providers.hooks.exchange import (
     is_observed,
     request_counter,
 )
-from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS, model_request, with_body
+from agentraft_ray._providers.hooks.model_apis import (
+    PATH_ENDINGS,
+    find_provider,
+    is_api_path,
+    model_request,
+    with_body,
+)
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.echoed_keys import find_keys
@@ -57,6 +63,9 @@ class HttpCall(ABC):
     def model_request(self) -> ModelRequest | None:
         """Return the description of the request, or None unless it is a paid call of a model."""
         if not _may_be_observed(self.method, self.url):
+            return None
+        is_known = self.url.partition("?")[0].endswith(PATH_ENDINGS)
+        if not is_known and find_provider(self.url, self.headers) is None:
             return None
         body = body_of(self.content, inherited(current_recorder))
         return model_request(self.url, self.headers, body, is_async=self.is_async)
@@ -97,7 +106,7 @@ def is_of_interest(method: str, url: str) -> bool:
 
 
 def _may_be_observed(method: str, url: str) -> bool:
-    is_candidate = url.partition("?")[0].endswith(PATH_ENDINGS) and method.upper() == "POST"
+    is_candidate = method.upper() == "POST" and is_api_path(url)
     return is_candidate and not _is_covered() and is_observed()
 
 

@@ -56,8 +56,42 @@ _GOOGLE = (
 _BEDROCK_PATH = re.compile(r"/model/(.+)(/[^/]+)")
 _MODEL_IN_PATH = re.compile(r"(?<=/model/).+(?=/)|(?<=/models/)[^/]+(?=:)|(?<=/deployments/)[^/]+")
 
-PATH_ENDINGS = (*_OPERATIONS, *_BEDROCK, *_GOOGLE)
-"""The endings of all paths that `model_request` may recognize."""
+_INTERACTIONS = "/interactions"
+
+PATH_ENDINGS = (*_OPERATIONS, *_BEDROCK, *_GOOGLE, _INTERACTIONS)
+"""The endings of the paths of all known operations."""
+
+# Providers add operations, so an unknown one that names a model is assumed to be paid.
+_API_PATH = re.compile(r"/(?:v\d\w*|openai)/")
+_PROVIDER_HOSTS = re.compile(
+    r"(?P<openai>api\.openai\.com|.+\.openai\.azure\.com)|(?P<anthropic>api\.anthropic\.com)|"
+    r"(?P<gemini>(?:generativelanguage|(?:.+-)?aiplatform)\.googleapis\.com)"
+)
+_PROVIDER_SDKS = re.compile(
+    r"(?:Async)?(?:(?P<openai>(?:Azure)?OpenAI)|(?P<anthropic>Anthropic\w*))/|"
+    r"(?P<gemini>google-genai-sdk)/"
+)
+_MODEL_FIELDS = ("model", "agent", "assistant_id")
+_MODEL_ACTION = re.compile(r"/models/([^/]+):\w+$")
+_FREE_OPERATIONS = re.compile(
+    r"(?:count.?|compute|input_)tokens|tokenize$|/moderations$|/assistants\b|/agents\b|:cancel$|"
+    r":fetchPredictOperation$",
+    re.IGNORECASE,
+)
+
+
+def is_api_path(url: str) -> bool:
+    """Return False if `model_request` cannot recognize a URL, which may be only the path."""
+    path = url.partition("?")[0]
+    return path.endswith(PATH_ENDINGS) or _API_PATH.search(path) is not None
+
+
+def find_provider(url: str, headers: Mapping[str, str]) -> str | None:
+    """Return the provider to whose server, or with whose SDK, a request is sent."""
+    found = _PROVIDER_HOSTS.fullmatch(urlsplit(url).hostname or "") or _PROVIDER_SDKS.match(
+        headers.get("user-agent", "")
+    )
+    return None if found is None else found.lastgroup
 
 
 def model_request(
@@ -99,15 +133,13 @@ def model_request(
         model = found[1]
         provider = "bedrock"
         is_streamed = ending.endswith("-stream")
+    elif ending in ("", _INTERACTIONS):
+        return _other_request(url, headers, body, is_async=is_async)
     else:
         model = path.removesuffix(ending).rpartition("/")[2]
         is_google = host.endswith(".googleapis.com") or "x-goog-api-client" in headers
         is_known = ending in _GENERATING or "anthropic_version" in body
-        if (
-            not ending
-            or model == "count-tokens"
-            or not (is_known or (is_google and "/models/" in path))
-        ):
+        if model == "count-tokens" or not (is_known or (is_google and "/models/" in path)):
             return None
         provider = "anthropic" if "anthropic_version" in body else "gemini"
         operation = ending[1:]
@@ -118,6 +150,37 @@ def model_request(
         tier = headers.get("x-amzn-bedrock-service-tier", tier)
     return ModelRequest(
         provider, operation, wire, str(model or ""), base_url, body, is_streamed, is_async, tier
+    )
+
+
+def _other_request(
+    url: str, headers: Mapping[str, str], body: Json, *, is_async: bool
+) -> ModelRequest | None:
+    """Return the description of an interaction or of a provider's unknown operation, or None."""
+    provider = find_provider(url, headers)
+    parts = urlsplit(url)
+    path = unquote(parts.path)
+    names = [*map(body.get, _MODEL_FIELDS), *_MODEL_ACTION.findall(path)]
+    model = next((name for name in names if name and isinstance(name, str)), None)
+    is_interaction = path.endswith(_INTERACTIONS)
+    if is_interaction and (provider or "x-goog-api-key" in headers or "model" in body):
+        provider = "gemini"
+    if provider is None or model is None or _FREE_OPERATIONS.search(path):
+        return None
+    is_streamed = body.get("stream") is True
+    # A request in the background returns before its usage is known.
+    is_readable = is_interaction and (is_streamed or not body.get("background"))
+    return ModelRequest(
+        provider,
+        "/" + path.rpartition("/")[2],
+        "interactions" if is_readable else None,
+        model,
+        f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}",
+        body,
+        is_streamed,
+        is_async,
+        requested_tier(body),
+        is_readable,
     )
 
 

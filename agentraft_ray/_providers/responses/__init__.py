@@ -27,6 +27,7 @@ from agentraft_ray._providers.responses import (
     converse,
     decisions,
     gemini,
+    interactions,
     invoke_model,
     openai,
 )
@@ -61,6 +62,7 @@ Wire = Literal[
     "converse",
     "invoke_model",
     "gemini",
+    "interactions",
     "decisions",
 ]
 """A wire format. "invoke_model" takes the decoded body, or the decoded chunks."""
@@ -72,6 +74,7 @@ _FORMATS: dict[Wire, tuple[Callable[[Json], ModelResponse], Callable[[], Assembl
     "converse": (converse.read, converse.ConverseStream),
     "invoke_model": (invoke_model.read, invoke_model.InvokeModelStream),
     "gemini": (gemini.read, gemini.GeminiStream),
+    "interactions": (interactions.read, interactions.InteractionStream),
     "decisions": (decisions.read, decisions.NoStream),
 }
 _SHAPE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)

@@ -128,7 +128,7 @@ class Conversations:
             if position.previous is not None:
                 position.previous.is_continued = True
             if isinstance(first, Mapping):
-                for part in (first, first.get("response"), first.get("message")):
+                for part in (first, *map(first.get, ("response", "message", "interaction"))):
                     if isinstance(part, Mapping) and part.get("id"):
                         self._by_id[part["id"]] = position
 

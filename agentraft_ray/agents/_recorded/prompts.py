@@ -18,7 +18,10 @@ Message = tuple[Literal["system", "user", "assistant", "tool"], str]
 """The role and text of a message. The text of an assistant's message is not read."""
 
 _MESSAGE_FIELDS = ("messages", "contents", "input", "prompt", "inputText", "message")
-_SYSTEM_FIELDS = ("system", "instructions", "systemInstruction")
+_SYSTEM_FIELDS = ("system", "instructions", "systemInstruction", "system_instruction")
+# The types of content, and the roles of steps, in Gemini's Interactions API.
+_CONTENT_TYPES = ("text", "image", "audio", "video", "document")
+_STEP_ROLES = {"user_input": "user", "model_output": "assistant"}
 _MAX_PARTS = 10_000
 _encode = msgspec.json.Encoder(order="sorted").encode
 
@@ -129,6 +132,8 @@ class RecordedPrompt:
         body = self.body = request.body
         self._field = next((name for name in _MESSAGE_FIELDS if name in body), "")
         given = body.get(self._field) or ()
+        if request.wire == "interactions":
+            given = _as_steps(given)
         self.items: list[Json] = [
             item if isinstance(item, dict) else {"role": "user", "content": item}
             for item in (given if isinstance(given, list | tuple) else [given])
@@ -179,6 +184,8 @@ class RecordedPrompt:
     def _followed_by(self, item: Json, text: str) -> list[Json]:
         if self.request.wire == "gemini":
             return [item, {"role": "user", "parts": [{"text": text}]}]
+        if self.request.wire == "interactions":
+            return [item, *_as_steps(text)]
         if item.get("role") != "user":
             return [item, {"role": "user", "content": text}]
         if any(isinstance(block, Mapping) and "toolResult" in block for block in item["content"]):
@@ -199,14 +206,27 @@ def _previous_id(body: Json) -> str | None:
     thread = body.get("thread")
     if isinstance(thread, Mapping):
         return thread.get("previous_message_id")
-    return body.get("previous_response_id")
+    return body.get("previous_response_id") or body.get("previous_interaction_id")
+
+
+def _as_steps(given: Any) -> list[Json]:
+    """Return the input of an interaction as a list of steps. It may also be one user's content."""
+    if isinstance(given, str):
+        given = {"type": "text", "text": given}
+    items = list(given) if isinstance(given, list | tuple) else [given]
+    if items and all(item.get("type") in _CONTENT_TYPES for item in items):
+        return [{"type": "user_input", "content": items}]
+    return items
 
 
 def _messages_in(item: Json) -> Iterator[Message]:
     role = item.get("role") or item.get("type") or "user"
+    role = _STEP_ROLES.get(role, role)
     content = item.get("content") or item.get("parts") or item.get("output") or ""
     if role in ("system", "developer"):
         yield "system", _text(content)
+    elif role == "function_result":
+        yield "tool", text_of(item.get("result")) or _json(item.get("result"))
     elif role in ("tool", "function") or role.endswith("_output"):
         yield "tool", _text(content)
     elif role == "user":

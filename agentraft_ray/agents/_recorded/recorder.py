@@ -340,7 +340,7 @@ def _problem_with(request: ModelRequest) -> str | None:
     if request.wire is None and "embed" not in request.operation.lower():
         return f"the operation {request.operation}. Move it to another step"
     for option in ("background", "conversation"):
-        if request.wire == "openai_responses" and body.get(option):
+        if request.wire in ("openai_responses", "interactions") and body.get(option):
             return f"a request with {option}=, whose state is at the provider. Remove the option"
     if not body:
         return "a request whose body is a file or not JSON. Pass the bytes of a JSON object"
