@@ -468,6 +468,7 @@ class VerificationResult:
             a pass, it applies if the threshold of a vote's error bound rejects the output.
         fleet: For internal use: the versions of the deployed verifiers that gave the verdict.
         member_scores: For internal use: the id and score of each member whose score is above 0.
+        judge_prompt: The prompt of the judge that did not pass the output, without that output.
     """
 
     passed: bool
@@ -495,6 +496,7 @@ class VerificationResult:
     is_retryable: bool = field(default=True, repr=False)
     fleet: tuple[str, ...] = field(default=(), repr=False, compare=False)
     member_scores: tuple[tuple[str, float], ...] = field(default=(), repr=False, compare=False)
+    judge_prompt: str = field(default="", repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.is_retryable:

@@ -106,10 +106,13 @@ def _print_outcome(
     elif output is not None:
         print_value(printer, "output", output.text, full=full, indent="    ")
     elif transcript.status == "rejected":
-        printer.line(
-            "    The rejected output was not kept. To keep it in new runs, use "
-            "wrap(keep_rejected=True) or --set keep_rejected=true."
+        has_reply = any(call.kind == "model" for call in transcript.calls)
+        purpose = (
+            "Model replies are always stored. To store the step's rejected return value too"
+            if has_reply
+            else "To store rejected outputs in new runs"
         )
+        printer.line(f"    {purpose}, use wrap(keep_rejected=True) or --set keep_rejected=true.")
     parts = [("error", transcript.traceback or transcript.error)]
     if verdict := transcript.verdict:
         summary = (

@@ -575,6 +575,7 @@ def certify(
         checks=run.host_plan.checks(step),
         model=model,
         probability=probability,
+        judge_prompt="" if result.passed else result.judge_prompt,
     )
 
 

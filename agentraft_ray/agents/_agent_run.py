@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import functools
 import re
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn, get_type_hints
 
@@ -60,6 +62,9 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 _FILE_TEXT = re.compile(r"""(?:^|["\[=]|[:,] )File\((?:'(?:/|\w+://)|<[\d,]+ bytes>)""")
 
 Work = Callable[[], Awaitable[Any]]
+
+# The agent that has the turn, and the scope in which it runs. Its tools inherit this value.
+_turn: ContextVar[tuple[Scope | None, str]] = ContextVar("agentraft_turn", default=(None, ""))
 
 
 class ToolFailed(ToolReport):
@@ -193,6 +198,15 @@ class AgentRun:
         """Whether the adapter wraps the tools of the agent in the current scope."""
         return bool(self._listed[self.journal.scope])
 
+    def note_turn(self, agent: str) -> None:
+        """Note the name of the agent that makes the next calls of the current task."""
+        _turn.set((self.journal.scope, agent))
+
+    def find_agent_name(self) -> str:
+        """Return the name of the agent to which the calling code belongs, or ""."""
+        scope, agent = _turn.get()
+        return agent if scope is self.journal.scope else ""
+
     def auxiliary_scope(self, *identity: bytes) -> Scope:
         """Return a new scope for which `mark_auxiliary` was called."""
         scope = self.journal.scope.child(*identity)
@@ -310,6 +324,9 @@ class AgentRun:
         identity = call.name.encode(), digest_of(call.arguments)
         scope = self.auxiliary_scope(b"tool", *identity)
         work = functools.partial(self._reporting, work)
+        began = time.perf_counter()
+        agent = label(self.find_agent_name())
+        body = None
         if not is_effect and (call.is_agent or call.name in (self.options.stateful or ())):
             body = self.auxiliary_scope(b"tool body", *identity)
             work = await self._run_again(call, body, work, passthrough)
@@ -331,10 +348,16 @@ class AgentRun:
             lambda: by_name(call.arguments),
             shown_part,
             call.received,
+            agent=agent,
+            body=b"" if body is None else body.path,
         )
         # An effect adds itself to the trace.
         spec = CallSpec(
-            name=trace.name, fn=packed, passthrough=passthrough, trace=None if is_effect else trace
+            name=trace.name,
+            fn=packed,
+            passthrough=passthrough,
+            trace=None if is_effect else trace,
+            began=began,
         )
         return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
 

@@ -343,6 +343,7 @@ def _wrap_tool_listing() -> None:
         run = agent_of_step()
         if not isinstance(run, _Run):
             return await get_all_tools(agent, *args, **kwargs)
+        run.note_turn(agent.name)
         if agent.mcp_servers and run.options.named_effects:
             agent = copy.copy(agent)
             agent.mcp_servers = list(map(_WatchedServer, agent.mcp_servers))

@@ -233,6 +233,10 @@ class _Deferred:
     kind: str
 
 
+def _get_name(ctx: RunContext[Any]) -> str:
+    return (ctx.agent and ctx.agent.name) or ""
+
+
 @dataclass
 class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
     """The capability that passes an agent's tool calls and approvals to `run`."""
@@ -247,6 +251,13 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Wrap the agent's tools."""
         return _RecordedTools(toolset, self.run)
+
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: Any, handler: Any
+    ) -> Any:
+        """Note which agent calls its model."""
+        self.run.note_turn(_get_name(ctx))
+        return await handler(request_context)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
@@ -293,6 +304,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool."""
+        self.run.note_turn(_get_name(ctx))
         leaves: list[AbstractToolset[Any]] = []
         self.wrapped.apply(leaves.append)
         call = AgentToolCall(

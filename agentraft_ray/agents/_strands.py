@@ -250,6 +250,7 @@ class _Hooks:
     def _before_model(self, event: BeforeModelCallEvent) -> None:
         self._note_denial(event)
         self._run.note_tools(event.agent.tool_names)
+        self._run.note_turn(event.agent.name)
 
     async def _after_model(self, event: AfterModelCallEvent) -> None:
         if event.exception is not None:  # `as_tool()` would show it to the calling model.

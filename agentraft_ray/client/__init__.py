@@ -17,6 +17,7 @@ from agentraft_ray.client._review_items import (
 )
 from agentraft_ray.client._summaries import RunFilter
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
+from agentraft_ray.client._tree import RunTree, TreeNode
 from agentraft_ray.client._views import (
     EarlierEffectView,
     EntryView,
@@ -61,6 +62,7 @@ __all__ = [
     "RunFilter",
     "RunPage",
     "RunSummary",
+    "RunTree",
     "RunView",
     "ShownValue",
     "StepView",
@@ -68,6 +70,7 @@ __all__ = [
     "Timeline",
     "Transcript",
     "TranscriptCall",
+    "TreeNode",
     "VerdictView",
     "WaitView",
 ]

@@ -71,6 +71,7 @@ from agentraft_ray.client._subscriptions import FoldCache, follow, require_run
 from agentraft_ray.client._summaries import RunFilter, list_page, live_metas, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
+from agentraft_ray.client._tree import RunTree, read_tree
 from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.client._views import (
     MAX_SHOWN_CHILD_RUNS,
@@ -408,6 +409,16 @@ class Client(DecisionVerbs):
         return await transcript(
             self.logs, run_id, index, attempt, start=start, count=count, max_chars=max_chars
         )
+
+    async def tree(self, run_id: str) -> RunTree:
+        """Return the steps, attempts, agents, calls and verdicts of a run, with times and costs.
+
+        The tree has no prompts or results; `transcript` returns them.
+
+        Raises:
+            LogCorrupted: The run's log is damaged.
+        """
+        return await read_tree(self.logs, check_run_id(run_id))
 
     async def rejected(self, run_id: str) -> list[OutputView]:
         """Return a run's last 100 rejected outputs with their verdicts, oldest first.

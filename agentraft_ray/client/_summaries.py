@@ -20,6 +20,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
 from agentraft_ray._result import RunStatusName
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray.checkpoint._log.labels import RunLabel, decode_label, label_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace, RunStore
@@ -215,11 +216,13 @@ class RunFilter:
         statuses: The allowed statuses. An empty set allows all.
         pipeline: The name of the pipeline.
         text: Text that must occur in the run's id or goal, ignoring case.
+        has_evaluations: Whether to include the runs that execute the trials of an evaluation.
     """
 
     statuses: frozenset[RunStatusName] = frozenset()
     pipeline: str = ""
     text: str = ""
+    has_evaluations: bool = True
 
     def parts(self, *, finished: bool) -> tuple[RunPart, ...]:
         """Return the parts of the run index to search for finished or for unfinished runs."""
@@ -242,6 +245,8 @@ class RunFilter:
             goal: The goal of the run's task.
         """
         if self.pipeline and pipeline != self.pipeline:
+            return False
+        if not self.has_evaluations and pipeline.startswith(JOBS_PIPELINE):
             return False
         text = self.text.casefold()
         return text in run_id.casefold() or text in goal.casefold()
@@ -320,7 +325,7 @@ async def _matching(
     Each run is listed with a label that holds its pipeline name and the start of its goal. The
     run's log is consulted only if the label is missing or holds a truncated goal.
     """
-    if not wanted.pipeline and not wanted.text:
+    if not wanted.pipeline and not wanted.text and wanted.has_evaluations:
         return [entry for entry, _ in listed]
     found = []
     for entry, stored in listed:

@@ -9,10 +9,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
+    Certificate,
     GuardCheck,
     OutputProposed,
     Record,
@@ -22,6 +24,7 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._result import status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -30,9 +33,19 @@ from agentraft_ray.client._traces import Attempts, read_attempts
 from agentraft_ray.client._views import VerdictView, verdict_view
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, CostView
-from agentraft_ray.trace import TracedCall
+from agentraft_ray.trace import CallStatus, TracedCall
 
-__all__ = ["AttemptView", "RuleView", "Transcript", "TranscriptCall", "transcript"]
+__all__ = [
+    "AttemptStatus",
+    "AttemptView",
+    "RuleView",
+    "StepRecords",
+    "Transcript",
+    "TranscriptCall",
+    "find_call_status",
+    "order_calls",
+    "transcript",
+]
 
 AttemptStatus = Literal[
     "pending", "running", "waiting", "committed", "rejected", "failed", "rolled_back", "stopped"
@@ -72,6 +85,7 @@ class TranscriptCall(TracedCall):
         rules: The verdicts of the call's guard.
         is_shadow: Whether the guard was in shadow mode, so that its verdicts did not stop the call.
         child_run_id: The id of the run that a call of the kind "child_run" started.
+        agent: The name of the agent that made the call, or "" if its adapter does not know it.
     """
 
     index: int
@@ -82,6 +96,7 @@ class TranscriptCall(TracedCall):
     rules: tuple[RuleView, ...]
     is_shadow: bool
     child_run_id: str | None
+    agent: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +121,8 @@ class Transcript:
         cost: The total tokens and money of the calls in all pages.
         questions: The questions that the attempt is waiting on.
         verdict: The verdict on the attempt's output, if there is one.
+        judge_prompt: The prompt of the judge that did not pass the output, without that output. It
+            is "" for other verifiers, and in a batch.
         error: The reason why the attempt failed, or "".
         output_position: The `position` at which `Client.output` returns the attempt's output. It is
             None if there is no output, or if a rejected output was not kept.
@@ -122,6 +139,7 @@ class Transcript:
     cost: CostView
     questions: tuple[str, ...]
     verdict: VerdictView | None
+    judge_prompt: str
     error: str
     traceback: str
     output_position: int | None
@@ -130,7 +148,7 @@ class Transcript:
 @dataclass(slots=True)
 class _Outcome:
     status: AttemptStatus | None = None
-    verdict: VerdictView | None = None
+    certificate: Certificate | None = None
     error: str = ""
     traceback: str = ""
     output_position: int | None = None
@@ -138,7 +156,7 @@ class _Outcome:
     rejected: tuple[int, bytes] | None = None
 
 
-class _StepLog(Attempts):
+class StepRecords(Attempts):
     """A collector of one step's traces, attempt outcomes and call records (without values)."""
 
     def __init__(self, step: int) -> None:
@@ -153,18 +171,17 @@ class _StepLog(Attempts):
             case CallRecorded() if record.step == self.step:
                 self._note_call(state.index, record)
             case OutputProposed() if record.step == self.step:
-                verdict = None if record.certificate is None else verdict_view(record.certificate)
                 self.outcomes[record.attempt] = _Outcome(
-                    verdict=verdict, output_position=state.index
+                    certificate=record.certificate, output_position=state.index
                 )
             case StepCommitted(certificate=certificate) if certificate.step == self.step:
                 self.outcomes[certificate.attempt] = _Outcome(
-                    "committed", verdict_view(certificate), output_position=state.index
+                    "committed", certificate, output_position=state.index
                 )
             case AttemptRejected(certificate=certificate) if certificate.step == self.step:
                 outcome = self.outcome(certificate.attempt)
                 outcome.status = "rejected"
-                outcome.verdict = verdict_view(verdict_in(record))
+                outcome.certificate = verdict_in(record)
                 outcome.rejected = (state.index, certificate.output)
             case AttemptFailed() if record.step == self.step:
                 self.outcomes[record.attempt] = _Outcome(
@@ -174,7 +191,11 @@ class _StepLog(Attempts):
                 outcome = self.outcome(state.history(self.step).attempt)
                 outcome.status = "rolled_back"
                 if record.suspect == self.step:
-                    outcome.verdict = verdict_view(verdict_in(record))
+                    outcome.certificate = verdict_in(record)
+
+    def list_attempts(self, state: RunState, *others: int) -> list[int]:
+        """Return the numbers of the latest attempts. A rollback can skip a number."""
+        return sorted({*self.started, self.latest(state), *others})[-_MAX_LISTED_ATTEMPTS:]
 
     def outcome(self, attempt: int) -> _Outcome:
         return self.outcomes.setdefault(attempt, _Outcome())
@@ -225,14 +246,14 @@ async def transcript(
         raise InvalidConfig(
             f"start must be at least 0 and count at least 1, got {start} and {count}"
         )
-    log = _StepLog(step)
+    log = StepRecords(step)
     state, attempt = await read_attempts(logs, run_id, log, attempt)
     status = log.status(state, attempt)
     outcome = log.outcome(attempt)
     positions = log.positions(attempt)
     records = [log.calls[position] for position in positions]
     spans = _spans(records)
-    order = trace_order(records)
+    order = order_calls(records)
     page = order[start : None if count is None else start + count]
     wanted = sorted(positions[entry.record] for entry in page)
     loaded = dict(
@@ -249,15 +270,13 @@ async def transcript(
         )
     if outcome.rejected is not None and await logs.blob(run_id, outcome.rejected[1]) is not None:
         outcome.output_position = outcome.rejected[0]
-    # A rollback can skip an attempt number.
-    listed = sorted({*log.started, attempt, log.latest(state)})
     return Transcript(
         run_id=run_id,
         step=state.plan.name(step),
         attempt=attempt,
         status=status,
         attempts=tuple(
-            AttemptView(item, log.status(state, item)) for item in listed[-_MAX_LISTED_ATTEMPTS:]
+            AttemptView(item, log.status(state, item)) for item in log.list_attempts(state, attempt)
         ),
         calls=tuple(calls),
         total=len(order),
@@ -266,7 +285,8 @@ async def transcript(
         questions=tuple(question.text for question in state.of(step).questions.values())
         if status == "waiting"
         else (),
-        verdict=outcome.verdict,
+        verdict=None if outcome.certificate is None else verdict_view(outcome.certificate),
+        judge_prompt="" if outcome.certificate is None else outcome.certificate.judge_prompt,
         error=outcome.error,
         traceback=outcome.traceback,
         output_position=outcome.output_position,
@@ -286,17 +306,12 @@ def _call_view(
     arguments, result = shown = (
         values if max_chars is None else [_shortened(value, max_chars) for value in values]
     )
-    unfinished: Literal["running", "waiting"] | None = None
-    if record.stage == "began" and status == "running":
-        unfinished = "running"
-    elif record.stage == "began" and status == "waiting" and record.kind == "run":
-        unfinished = "waiting"
     return TranscriptCall(
         **where,
         attempt=record.attempt,
         kind=call.kind,
         name=call.name,
-        status=unfinished or call.status,
+        status=find_call_status(record, status),
         arguments=arguments if isinstance(arguments, dict) else {"...": arguments},
         result=result,
         error=call.error,
@@ -315,7 +330,31 @@ def _call_view(
         ),
         is_shadow=check is not None and check.is_shadow,
         child_run_id=record.name if record.kind == "run" else None,
+        agent="" if record.details is None else record.details.agent,
     )
+
+
+def find_call_status(record: CallRecorded, attempt: AttemptStatus) -> CallStatus:
+    """Return the status of a call, which may be unfinished if its attempt is."""
+    if record.stage == "began" and attempt == "running":
+        return "running"
+    if record.stage == "began" and attempt == "waiting" and record.kind == "run":
+        return "waiting"
+    return status_of(record)
+
+
+def order_calls(records: Sequence[CallRecorded]) -> list[TracePosition]:
+    """Return the `trace_order` of calls, with the calls of a sub-agent inside its tool's call."""
+    tools = {it.details.body: it.path for it in records if it.details and it.details.body}
+
+    def move_into_tool(record: CallRecorded) -> CallRecorded:
+        path = record.path
+        for body in reversed([*enclosing_paths(path)]):
+            if body in tools:  # Both paths have the same length.
+                path = tools[body] + path[len(body) :]
+        return msgspec.structs.replace(record, path=path)
+
+    return trace_order([*map(move_into_tool, records)] if tools else records)
 
 
 def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:

@@ -29,6 +29,7 @@ from agentraft_ray.client import (
     OutputView,
     RunFilter,
     RunPage,
+    RunTree,
     RunView,
     Timeline,
     Transcript,
@@ -328,11 +329,12 @@ async def list_runs(
 ) -> RunPage:
     """List unfinished runs and then finished runs, newest first.
 
-    A page may be short even if it has a `next` cursor.
+    A page may be short even if it has a `next` cursor. The runs of an evaluation are listed only if
+    `pipeline` names theirs.
     """
     if run_id:
         return RunPage(tuple(await services.client.summaries(run_id)))
-    wanted = RunFilter(frozenset(status or ()), pipeline, text)
+    wanted = RunFilter(frozenset(status or ()), pipeline, text, has_evaluations=bool(pipeline))
     return await services.client.page(wanted, limit=limit, after=after)
 
 
@@ -384,6 +386,12 @@ async def get_output(
     return await services.client.output(
         run_id, step, position=position, start=start, count=_TEXT_CHARS
     )
+
+
+@run_router.get("/{run_id}/tree", response_model=RunTree, responses=problems(404, 410))
+async def get_tree(run_id: RunPath, services: Serving, _: Reader, __: HeavySlot) -> RunTree:
+    """Return the steps, attempts, agents, calls and verdicts of a run, with times and costs."""
+    return await services.client.tree(run_id)
 
 
 @run_router.get("/{run_id}/trace", response_model=Transcript, responses=problems(404, 409, 410))

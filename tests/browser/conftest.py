@@ -110,6 +110,7 @@ class Threaded:
 
     def __exit__(self, *_: object) -> None:
         self.run(self._context.__aexit__(None, None, None))
+        self.run(self._loop.shutdown_asyncgens())  # This closes the clients of model providers.
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)
         self._loop.close()

@@ -17,6 +17,11 @@ from tests.serve.served import BOSS, READER, TOKENS, gate
 
 pytestmark = pytest.mark.slow
 RUNS = 10_000
+STEP_STATUS = (
+    "return document.querySelector(`.tree [data-name=${arguments[0]}]`)?.dataset.status "
+    "=== arguments[1]"
+)
+ROW_TEXT = "return document.querySelector(arguments[0])?.textContent.includes(arguments[1])"
 
 
 def test_monitor_shows_live_runs_and_accepts_decisions(
@@ -53,18 +58,18 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
     page.click("a[data-run='memo-1']")
     page.wait_for_text("publish is waiting for your approval")
     page.wait_for_text("published 0")
-    page.until("return document.querySelector('.node.is-waiting')?.dataset.step === 'publish'")
+    page.until(STEP_STATUS, "publish", "waiting")
     page.screenshot("run-waiting")
     page.review(".accept")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
-    page.until("return document.querySelectorAll('.node.is-committed').length === 3")
+    page.until("return document.querySelectorAll('.tree [data-status=committed]').length === 3")
     page.wait_for_text("accept by local")
     page.screenshot("run-succeeded")
 
     page.driver.get(f"{server.url}/#/run/slow-1")
-    page.until("return document.querySelector('.node.is-running')?.dataset.step === 'wait'")
+    page.until(STEP_STATUS, "wait", "running")
     page.screenshot("run-running")
     page.click("#cancel")
     page.click("dialog button[value=yes]")
@@ -78,7 +83,7 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
         "input').value = 'slow-2';document.querySelector('dialog button[value=yes]').click()"
     )
     page.until("return document.querySelector('h1')?.textContent === 'slow-2'")
-    page.until("return document.querySelector('.node.is-running')?.dataset.step === 'wait'")
+    page.until(STEP_STATUS, "wait", "running")
     threaded.run(_open("slow-2"))
     page.until("return document.querySelector('h1 + .badge.is-succeeded')")
     assert threaded.run(server.status("slow-2", "succeeded"))["forked_from"] == "slow-1"
@@ -93,7 +98,7 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
         "KeyError: 'total'",
     ):
         page.wait_for_text(why)
-    page.click(".is-rejected button")
+    page.click(".entry.is-rejected button")
     page.wait_for_text("We pay 5% interest.")
     page.screenshot("rejected-output")
     page.click("dialog button[value=yes]")
@@ -282,7 +287,7 @@ async def _open(run_id: str) -> None:
     gate(run_id).set()
 
 
-def test_graph_shows_children_and_rollbacks(page: Page, serve: Callable[..., Threaded]) -> None:
+def test_tree_shows_children_and_rollbacks(page: Page, serve: Callable[..., Threaded]) -> None:
     child = Step("page", lambda ctx: ctx.task.inputs["n"])
 
     async def read(ctx: StepContext) -> int:
@@ -304,9 +309,12 @@ def test_graph_shows_children_and_rollbacks(page: Page, serve: Callable[..., Thr
     result = threaded.run(coordinator.run(Task("Read the statement")))
     page.driver.get(threaded.server.address.link)
     page.click(f"a[data-run='{result.run_id}']")
-    arrow = page.until("return document.querySelector('.rollback title')?.textContent")
-    assert arrow == "total blamed read: 1 rollback"
-    page.wait_for_text("and 2 more")
+    page.until(ROW_TEXT, "[data-kind=verdict][data-status=rejected]", "Omit subtotals.")
+    assert page.js("return document.querySelectorAll('[data-status=rolled_back].tree-row').length")
+    page.click("[data-name='page 6'] .toggle")
+    page.click("[data-kind=child_run] + [data-kind=step][data-name=page]")
+    page.until(ROW_TEXT, ".details [data-label=Output]", "6")
     page.screenshot("run-children")
-    page.driver.find_element("css selector", "a.child-run.is-succeeded text").click()
-    page.until("return document.querySelector('.node')?.dataset.step === 'page'")
+    page.click("[data-name='page 6']")
+    page.click(".details a.child")
+    page.until("return document.querySelector('.tree-row')?.dataset.name === 'page'")

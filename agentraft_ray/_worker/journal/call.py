@@ -84,6 +84,7 @@ class CallSpec:
             later. They propagate without being recorded as the call's outcome.
         trace: How the call appears in the trace of the step, or None if it is internal to an
             adapter.
+        began: The `time.perf_counter` at which the call's work began, if that was before `fn` ran.
     """
 
     name: str
@@ -96,6 +97,7 @@ class CallSpec:
     waits_for_outage: bool = True
     passthrough: tuple[type[BaseException], ...] = ()
     trace: TraceSpec | None = None
+    began: float | None = None
 
     @property
     def public_name(self) -> str:
@@ -163,7 +165,7 @@ class StepCall:
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._source: CallRecorded | None = None  # The earlier record that supplies the outcome.
-        self._began = time.perf_counter()
+        self._began = spec.began or time.perf_counter()
 
     async def result(self) -> Any:
         """Return the call's result, replaying it if it is recorded. May raise CallFailed."""
@@ -392,6 +394,8 @@ class StepCall:
                 trace.kind,
                 trace.name,
                 arguments,
+                agent=trace.agent,
+                body=trace.body,
                 sample=self.ctx.sample,
                 digests=trace.digests(key),
                 digest_key=key,

@@ -66,6 +66,7 @@ class TraceSpec:
 
     Attributes:
         kind: The kind of call.
+        agent: See `CallDetails`, also for `body`.
         name: The name in the trace and in events. It must not contain arguments.
         arguments: Returns the arguments by parameter name. It is called before the function runs,
             and not in a replay.
@@ -81,6 +82,8 @@ class TraceSpec:
     result: Callable[[Any], Any] | None = None
     received: Callable[[], Mapping[str, Any]] | None = None
     remote_calls: Callable[[], Sequence[TracedCall]] = tuple
+    agent: str = ""
+    body: bytes = b""
 
     def digests(self, key: bytes) -> dict[str, bytes] | None:
         """Return the digest of each argument in `received`, or None if they are not known."""

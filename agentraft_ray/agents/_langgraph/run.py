@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp
 
 from agentraft_ray._providers.hooks import ModelRequest
@@ -41,6 +42,13 @@ class GraphRun(AgentRun):
     def records_tools(self) -> bool:
         """Whether the adapter wraps the tools, which holds for all LangChain tools."""
         return True
+
+    def find_agent_name(self) -> str:
+        """Return the name that the calling agent has in `create_agent`, or else its node's name."""
+        metadata = (var_child_runnable_config.get() or {}).get("metadata", {})
+        if metadata.get("ls_integration") == "langchain_create_agent":
+            return str(metadata.get("lc_agent_name", ""))
+        return str(metadata.get("langgraph_node", ""))
 
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request for the step's voter."""

@@ -61,6 +61,9 @@ class RunningAgent(Protocol):
     def records_tools(self) -> bool:
         """Whether the tool results in the calling code's requests are already in the trace."""
 
+    def find_agent_name(self) -> str:
+        """Return the name of the agent to which the calling code belongs, or ""."""
+
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send."""
 
@@ -244,11 +247,13 @@ class StepRecorder:
             return {"content": response.text, "tool_calls": calls}
 
         messages = _described(_new_messages(prompt, position, hints), self._ctx.task)
+        agent = agent_of_step()
         trace = TraceSpec(
             "model",
             _name_of(request),
             lambda: {"messages": messages},
             shown,
+            agent="" if agent is None else label(agent.find_agent_name()),
             remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
         )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity

@@ -37,6 +37,7 @@ __all__ = [
 
 _MAX_FAULT_CHARS = 500
 _MAX_EVIDENCE_CHARS = 500
+_MAX_PROMPT_CHARS = 40_000
 _RESOURCES = ("tokens", "usd")
 _MAX_SOURCE_CHARS = 200
 _LOGGED_FIELDS = (
@@ -169,6 +170,7 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         member_scores=tuple(
             (plain_text(name), _plain_share("score", score)) for name, score in result.member_scores
         ),
+        judge_prompt=plain_text(result.judge_prompt, _MAX_PROMPT_CHARS),
     )
 
 

@@ -168,3 +168,6 @@ async function* frames(body) {
     reader.cancel().catch(() => {});
   }
 }
+
+// Whether a batch or a run only executes the trials of an evaluation. See `JOBS_PIPELINE`.
+export const isEvaluation = ({ pipeline }) => pipeline.startsWith("evaluation of ");

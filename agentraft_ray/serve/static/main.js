@@ -1,7 +1,7 @@
 // The application shell: routing, sign-in, the theme and keyboard shortcuts. Each page receives a
 // signal that aborts its work when the user leaves it.
 
-import { findToken, get, Problem, session } from "./api.js";
+import { findToken, get, isEvaluation, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, revealBreakers } from "./boards.js";
@@ -72,7 +72,7 @@ async function signIn() {
     }
   }
   changes.start(state);
-  const hasBatches = !location.hash && (await get("/v1/batches").catch(() => [])).length > 0;
+  const hasBatches = !location.hash && (await get("/v1/batches").catch(() => [])).some((batch) => !isEvaluation(batch));
   if (hasBatches && !location.hash) history.replaceState(null, "", "#/batches");
   await show();
 }

@@ -4,12 +4,14 @@
 
 import { DocumentViewer } from "./documents.js";
 import { count, h, keepingFocus, number, replace, toast, written } from "./dom.js";
+import { formatMarkdown, looksLikeMarkdown } from "./markdown.js";
 import { highlighted } from "./values.js";
 
 const PAGE_ROWS = 50;
 const CONTEXT_CELLS = 3;
 const SEARCHED_TEXTS = 100;
 const SEARCHED_CHARS = 200;
+const DRAFT_CHARS = 600; // A longer text gets most of the form's width.
 const BOOLEANS = { "": "", true: "Yes", false: "No" };
 
 export const FORM_KEYS = [["1 to 9", "choose a value for the marked field"], ["Shift+1 to 9", "choose this voter for the rest of the column"], ["↑ ↓", "mark another disputed field"], ["e", "type a value"], ["Enter", "leave the field"], ["+ -", "zoom"], ["[ ]", "turn the page"], ["o", "rotate the page"]];
@@ -28,6 +30,20 @@ const plain = ({ kind, text, marks, options }) => (marks?.length
 const leavesOf = (field) => (field.kind === "record" ? field.parts.flatMap(leavesOf) : field.kind === "list" ? [] : [field]);
 const searched = (fields) => fields.filter(({ kind, text }) => text && kind !== "boolean").slice(0, SEARCHED_TEXTS).map(({ text }) => text.slice(0, SEARCHED_CHARS).toWellFormed());
 const renamed = (field, from, to) => field && { ...field, name: to + field.name.slice(from.length), parts: field.parts.map((part) => renamed(part, from, to)), blank: renamed(field.blank, from, to) };
+
+// Show a text that is written in Markdown either formatted or in its input.
+function withPreview(input, isEditing) {
+  const preview = h("div", { class: "preview" });
+  const show = (edits) => {
+    input.hidden = !edits;
+    preview.hidden = edits;
+    if (!edits) replace(preview, formatMarkdown(input.value));
+    tabs.forEach((tab, index) => { tab.ariaPressed = String(edits === (index === 1)); });
+  };
+  const tabs = [h("button", { type: "button", class: "read", onclick: () => show(false) }, "Formatted"), h("button", { type: "button", class: "edit", onclick: () => show(true) }, "Exact text")];
+  show(isEditing);
+  return [h("div", { class: "tabs" }, tabs), preview, input];
+}
 
 export class RecordForm {
   // `saved` is an earlier `state`. Fields that contain one of the `flagged` texts are marked.
@@ -102,7 +118,7 @@ export class RecordForm {
     const shifted = shiftKey && !this.viewer?.actionOf(key) && /^Digit([1-9])$/.exec(code);
     if (!this.readOnly && shifted && marked?.field.choices[shifted[1] - 1]) return () => this.chooseColumn(marked, shifted[1] - 1);
     const input = key === "e" && (marked?.element ?? this.fields).querySelector("input, textarea, select");
-    return input ? () => { input.focus(); if (!input.matches(".long")) input.select?.(); } : this.viewer?.actionOf(key);
+    return input ? () => { input.closest(".leaf").querySelector(".edit")?.click(); input.focus(); if (!input.matches(".long")) input.select?.(); } : this.viewer?.actionOf(key);
   }
 
   current(field) {
@@ -226,7 +242,7 @@ export class RecordForm {
   draw(field, isFixed) {
     if (field.choices.length) return this.copyOf(field);
     if (field.kind === "list") return this.list(field, isFixed);
-    if (field.kind !== "record") return h("div", { class: "leaf" }, isFixed || field.kind === "fixed" ? plain(field) : this.input(field));
+    if (field.kind !== "record") return h("div", { class: field.text?.length > DRAFT_CHARS ? "leaf is-draft" : "leaf" }, isFixed || field.kind === "fixed" ? plain(field) : this.input(field));
     const parts = field.parts.filter((part) => field !== this.root || !part.is_disputed);
     return h("div", { class: "record" }, field.text && h("span", { class: "kind" }, field.text),
       parts.map((part) => h("div", { class: hasParts(part) ? "group" : "line" }, h("span", { class: "label" }, labelOf(part.label)), this.draw(part, isFixed))));
@@ -258,7 +274,8 @@ export class RecordForm {
       this.onchange();
     });
     // An input can show neither marks nor invisible characters.
-    return [(marks.length > 0 || written(text) !== text) && plain(field), input];
+    if (marks.length > 0 || written(text) !== text) return [plain(field), input];
+    return kind === "text" && !dispute && looksLikeMarkdown(text) ? withPreview(input, this.typed.has(name)) : input;
   }
 
   list(field, isFixed) {

@@ -26,7 +26,9 @@ window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab"
 const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
 const fieldName = (path) => labelOf(path.replace(/\[(\d+)\]/g, (_, index) => ` row ${Number(index) + 1}`).replace(/\.|\['|'\]/g, " ").trim());
-const summaryOf = ({ wait, text, disputed, finding, goal }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.step}: ${finding || wait.question || text || goal}`;
+// The rows of a batch share their goal, so their input tells them apart.
+const subjectOf = ({ batch, text, goal }) => (batch ? text || goal : goal || text);
+const summaryOf = ({ wait, text, disputed, finding, ...entry }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.step}: ${finding || wait.question || subjectOf({ ...entry, text })}`;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
 

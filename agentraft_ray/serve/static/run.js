@@ -1,11 +1,10 @@
-// The page of one run: its status, input, output, actions, transcript, steps and log. Its events keep the page up to date.
+// The page of one run: its status, tree, input, output, actions and log. Its events keep the page up to date.
 
 import { follow, get, pathOf, pause, post, session } from "./api.js";
 import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
-import { graphOf } from "./graph.js";
 import { undoneChoices, undoneIn } from "./effects.js";
 import { causeBadge, headline } from "./review-item.js";
-import { TranscriptCard } from "./transcript.js";
+import { TreeCard } from "./tree.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
 const GATHER_MS = 120;
@@ -31,47 +30,39 @@ function waitingFor({ waiting_for: reasons, waits_since: since }) {
 }
 
 export async function runPage(main, signal, runId, step, attempt) {
-  const page = new RunPage(main, signal, runId, new TranscriptCard(runId, signal, step, attempt));
+  const page = new RunPage(main, signal, runId, step, attempt);
   await page.load();
-  if (step) page.transcript.reveal();
   page.follow();
 }
 
 class RunPage {
-  constructor(main, signal, runId, transcript) {
-    this.transcript = transcript;
+  constructor(main, signal, runId, step, attempt) {
     this.main = main;
     this.signal = signal;
     this.runId = runId;
     this.path = pathOf(runId);
+    this.mayFork = session.may("operate");
+    this.tree = new TreeCard(this, step, attempt);
     this.head = h("section", { class: "card", "aria-label": "The run" });
     this.waits = h("section", { class: "waits", "aria-label": "Decisions" });
     this.input = h("section", { class: "card", id: "input", "aria-label": "Input" });
     this.output = h("section", { class: "card", id: "output", "aria-label": "Output" });
     this.actions = h("div", { class: "columns" });
-    this.graph = h("div", { class: "canvas" });
-    this.steps = h("div", { class: "scroll" });
     this.entries = h("ol", { class: "log", "aria-label": "Log" });
     this.earlier = h("button", { type: "button", class: "quiet", hidden: true, onclick: () => this.showEarlier() }, "Show earlier records");
     this.shownFrom = 0; // The log position of the first record shown.
     this.nextPosition = null; // The log position after the last record shown.
     this.keepsEarlier = false;
     replace(main,
-      h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
-      this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
-      h("section", { class: "card", "aria-label": "Pipeline" }, h("h2", {}, "Pipeline"), this.graph),
-      h("section", { class: "card", "aria-label": "Steps" }, h("h2", {}, "Steps"), this.steps),
+      this.head, this.waits, this.tree.element, h("div", { class: "columns" }, this.input, this.output), this.actions,
       h("section", { class: "card", "aria-label": "Log" }, h("div", { class: "row" }, h("h2", {}, "Log"), this.earlier), this.entries));
-    const narrow = matchMedia("(max-width: 45rem)");
-    narrow.addEventListener("change", () => this.run && this.drawGraph(), { signal });
-    this.isNarrow = () => narrow.matches;
   }
 
   async load() {
     this.run = await get(this.path, this.signal);
     if (this.nextPosition === null) this.nextPosition = this.shownFrom = Math.max(0, this.run.records - ENTRIES_SHOWN);
     this.draw();
-    await Promise.all([this.transcript.update(this.run), this.readLog()]);
+    await Promise.all([this.tree.update(this.run), this.readLog()]);
   }
 
   follow() {
@@ -146,8 +137,6 @@ class RunPage {
       this.drawWaits();
       this.drawInputAndOutput();
       this.drawActions();
-      this.drawGraph();
-      this.drawSteps();
     });
   }
 
@@ -170,11 +159,12 @@ class RunPage {
     ].filter(Boolean);
     const mayOperate = session.may("operate");
     replace(this.head,
-      h("div", { class: "row" }, h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
+      h("div", { class: "row" }, h("a", { class: "back", href: "#/" }, "← Runs"), h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
         mayOperate ? h("span", { class: "row" },
           h("button", { type: "button", id: "fork", onclick: () => this.fork() }, "Fork…"),
           isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", onclick: () => this.retry() }, "Retry") : null,
           isOver ? null : h("button", { type: "button", id: "cancel", class: "danger", onclick: () => this.cancel() }, "Cancel…")) : null),
+      run.goal && h("p", { class: "run-goal", title: run.goal.slice(0, REASON_CHARS) }, run.goal.slice(0, REASON_CHARS)),
       run.error ? h("p", { class: "is-bad goal", role: "alert" }, run.error) : null,
       h("dl", { class: "overview" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))));
   }
@@ -207,7 +197,7 @@ class RunPage {
   actionRow(action) {
     const isOwn = action.run_id === this.runId;
     const status = action.is_shadow ? "shadow" : action.status === "unknown" && this.run.status === "running" ? "unfinished" : action.status;
-    const open = (event) => { event.preventDefault(); this.openTranscript(action.step); };
+    const open = (event) => { event.preventDefault(); this.tree.showStep(action.step); };
     const detail = action.hint ?? action.error ?? action.result;
     return h("li", {},
       h("div", { class: "call-head" }, h("span", { class: "name" }, action.name), badge(status),
@@ -217,11 +207,6 @@ class RunPage {
       detail !== null && h("div", { class: "dim" }, valueBox(detail)));
   }
 
-  async openTranscript(step, attempt = null) {
-    await this.transcript.show(step, attempt);
-    this.transcript.reveal();
-  }
-
   drawWaits() {
     replace(this.waits, [...this.run.waits, ...this.run.child_waits].map((wait) => h("div", { class: "card wait", "data-step": wait.step },
       h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait.cause), h("span", { class: "grow" }),
@@ -229,51 +214,6 @@ class RunPage {
       wait.run_id !== this.runId && h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: runLink(wait.run_id) }, wait.run_id)),
       wait.invalid_edit && h("p", { class: "is-bad" }, `The last edit is invalid: ${wait.invalid_edit.problem}`),
       wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
-  }
-
-  drawGraph() {
-    replace(this.graph, graphOf(this.run.graph, { vertical: this.isNarrow(), open: (node) => this.openStep(node.name) }));
-  }
-
-  drawSteps() {
-    const rows = this.run.steps_shown.map((step) => {
-      const verdict = step.verdict;
-      const said = !verdict ? "" : verdict.kind === "reject" ? verdict.error_type : verdict.kind;
-      return h("tr", {},
-        h("th", { scope: "row" }, h("button", { type: "button", class: "plain", "data-key": `step ${step.name}`, onclick: () => this.openStep(step.name) }, step.name)),
-        h("td", { "data-name": "status" }, badge(step.status)), h("td", { class: "num", "data-name": "attempts" }, step.attempts),
-        h("td", { class: "num", "data-name": "calls" }, step.attempts ? h("button", { type: "button", class: "plain", "data-key": `calls ${step.name}`, title: "Show the transcript", onclick: () => this.openTranscript(step.name) }, number(step.calls)) : ""),
-        h("td", { "data-name": "verdict" }, said), h("td", { "data-name": "verifier" }, verdict?.verifier ?? ""),
-        h("td", { class: "num", "data-name": "duration" }, step.cost.seconds ? duration(step.cost.seconds) : ""));
-    });
-    replace(this.steps, h("table", { class: "board" },
-      h("thead", {}, h("tr", {}, ["Step", "Status", "Attempts", "Calls", "Verdict", "Verifier", "Duration"].map((name) => h("th", { scope: "col", class: ["Attempts", "Calls", "Duration"].includes(name) ? "num" : null }, name)))),
-      h("tbody", {}, rows)),
-    this.run.steps > this.run.steps_shown.length ? h("p", { class: "dim" }, `Showing the first ${this.run.steps_shown.length} of ${number(this.run.steps)} steps.`) : null);
-  }
-
-  // --- review actions ---
-
-  async openStep(name) {
-    const step = this.run.steps_shown.find((one) => one.name === name);
-    const node = this.run.graph.find((one) => one.name === name);
-    const hasOutput = !step || step.status === "committed" || this.run.waits.some((wait) => wait.step === name && wait.about === "output");
-    const output = hasOutput ? this.outputBox({ step: name }) : h("p", { class: "dim" }, "This step has no committed output.");
-    const openTranscript = (event) => { event.currentTarget.closest("dialog").close(""); this.openTranscript(name); };
-    const verdict = step?.verdict;
-    const values = await ask(name, [
-      node?.goal ? h("p", { class: "dim" }, node.goal) : null,
-      step ? h("p", {}, badge(step.status), ` ${count(step.attempts, "attempt")}`) : null,
-      verdict ? h("p", {}, `${verdict.verifier}: ${verdictName(verdict)}`) : null,
-      remarksOf(verdict),
-      step?.traceback ? h("pre", { class: "output" }, step.traceback) : step?.error && !verdict ? h("p", { class: "is-bad" }, step.error) : null,
-      output,
-      node?.children_total ? h("p", {}, `${count(node.children_total, "child run")}:`,
-        node.children.flatMap((child) => [" ", h("a", { href: runLink(child.run_id), title: child.status, onclick: (event) => event.currentTarget.closest("dialog").close("") }, child.name)]),
-        node.children_total > node.children.length ? " …" : null) : null,
-      step?.attempts ? h("button", { type: "button", class: "plain", onclick: openTranscript }, "Show the transcript of each attempt") : null,
-    ], session.may("operate") ? { yes: "Fork from here…", no: "Close" } : { yes: "Close", no: "" });
-    if (values && session.may("operate")) this.fork(name);
   }
 
   outputBox(wanted) {

@@ -1,6 +1,6 @@
 // The page of all runs: counts, filters, and a list that renders only the visible rows.
 
-import { get, post, session } from "./api.js";
+import { get, isEvaluation, post, session } from "./api.js";
 import { ago, ask, badge, field, h, number, reason, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 
@@ -237,7 +237,7 @@ class RunList {
   wants(run) {
     const { statuses, pipeline, text } = this.filters;
     if (statuses.size && !statuses.has(run.status)) return false;
-    if (pipeline && run.pipeline !== pipeline) return false;
+    if (pipeline ? run.pipeline !== pipeline : isEvaluation(run)) return false;
     return !text || `${run.run_id}\n${run.goal}`.toLowerCase().includes(text.toLowerCase());
   }
 
@@ -300,18 +300,19 @@ class RunList {
 function head() {
   return h("div", { class: "run head", "aria-hidden": "true" },
     h("span", { class: "id" }, "run or row"), h("span", { class: "state" }, "status"), h("span", { class: "pipe" }, "pipeline or batch"),
-    h("span", { class: "steps" }, "steps"), h("span", { class: "what" }, "goal"), h("span", { class: "age" }, "age"));
+    h("span", { class: "steps" }, "steps"), h("span", { class: "what" }, "goal"), h("span", { class: "why" }, "error or wait"), h("span", { class: "age" }, "age"));
 }
 
 function rowOf(run, place) {
   const steps = `${run.committed ?? "?"}/${run.steps}`;
-  const what = run.error ?? (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : run.goal);
+  const why = run.error ?? (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : "");
   const row = h("div", { class: "run", role: "listitem" },
     h("a", { class: "id", href: `#/run/${run.run_id}`, "data-run": run.run_id, title: run.run_id }, run.row_id ?? run.run_id),
     h("span", { class: "state" }, badge(run.status)),
     h("span", { class: "pipe", title: run.pipeline }, run.batch ? h("a", { href: `#/batch/${run.batch}` }, run.batch) : run.pipeline),
     h("span", { class: "steps" }, h("progress", { max: run.steps || 1, value: run.committed ?? 0, "aria-hidden": "true" }), ` ${steps}`),
-    h("span", { class: `what${run.error ? " is-bad" : ""}`, title: what }, what),
+    h("span", { class: "what", title: run.goal }, run.goal),
+    h("span", { class: `why${run.error ? " is-bad" : ""}`, title: why }, why),
     h("span", { class: "age" }, ago(run.updated_at)));
   row.place = place;
   return row;

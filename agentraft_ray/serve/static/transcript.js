@@ -1,13 +1,23 @@
-// The transcript of one attempt at a step: its calls as a conversation or a timing waterfall, and its outcome.
+// The details of one node of a run's tree: the outcome of its attempt, and its calls as a conversation.
 
 import { get, pathOf } from "./api.js";
-import { badge, clock, count, duration, h, keepingFocus, money, number, replace, runLink, toast } from "./dom.js";
+import { badge, clock, count, duration, h, money, number, replace, runLink, s, toast } from "./dom.js";
 import { outputBox, remarksOf, textOf, valueBox, verdictName } from "./values.js";
 
-const PAGE_CALLS = 500;
-const LONG_LIST_CALLS = 60; // the browser lays out only the visible rows of a longer list
-const MAX_INDENT = 6;
-const KINDS = { model: "Model", tool: "Tool", effect: "Effect", question: "Question", child_run: "Child run" };
+const PAGE_CALLS = 100;
+const MAX_INDENT = 4;
+const KINDS = { step: "Step", attempt: "Attempt", agent: "Agent", model: "Model", tool: "Tool", effect: "Effect", question: "Question", child_run: "Child run", verdict: "Verdict" };
+const ICONS = {
+  step: "M3 3h10v10H3z",
+  attempt: "M13 8a5 5 0 1 1-1.6-3.7M13 2.5v3h-3",
+  agent: "M3 6h10v7H3zM8 6V3M6 9v1M10 9v1",
+  model: "M8 2l1.6 4.4L14 8l-4.4 1.6L8 14l-1.6-4.4L2 8l4.4-1.6z",
+  tool: "M5.5 4.5L2 8l3.5 3.5M10.5 4.5L14 8l-3.5 3.5",
+  effect: "M9 2L4 9h4l-1 5 5-7H8z",
+  question: "M5.5 6A2.5 2.5 0 1 1 9 8.3c-.7.3-1 .8-1 1.7M8 12.8v.2",
+  child_run: "M4 3v7h8M9.5 7l3 3-3 3",
+  verdict: "M8 2l5 2v4c0 3-2 5-5 6-3-1-5-3-5-6V4z",
+};
 const ROLES = new Map([["system", "System"], ["user", "User"], ["assistant", "Assistant"], ["tool", "Tool"]]);
 const OUTCOMES = { pass: "Passed", block: "Blocked by", error: "Error in", abstain: "No verdict from", unavailable: "Could not run", approved: "Approved by a human for", refused: "Refused by a human for" };
 
@@ -16,139 +26,114 @@ const statusOf = (call) => (call.is_shadow && call.rules.some(objects) && call.s
 const hasKeys = (value, ...keys) => value !== null && typeof value === "object" && Object.keys(value).length === keys.length && keys.every((key) => key in value);
 const allHaveKeys = (items, ...keys) => Array.isArray(items) && items.every((item) => hasKeys(item, ...keys));
 const usage = (cost) => [cost.tokens > 0 && count(cost.tokens, "token"), cost.usd !== 0 && money(cost)].filter(Boolean);
-const elapsed = (call) => (["running", "waiting", "unknown"].includes(call.status) ? "" : duration(call.seconds));
+const section = (title, ...content) => h("section", { class: "detail-section", "data-label": title }, h("h4", {}, title), content);
+// The model calls of an attempt itself, without those inside its tools.
+const ownModelCalls = (node) => node.children.flatMap((child) => (child.kind === "agent" ? ownModelCalls(child) : child.kind === "model" ? [child] : []));
 
-const FILTERS = {
-  "All calls": () => true,
-  "Model calls": (call) => call.kind === "model",
-  "Tools and effects": (call) => call.kind === "tool" || call.kind === "effect",
-  "Blocked or failed": (call) => !["succeeded", "running", "waiting"].includes(statusOf(call)),
-};
+export const iconOf = ({ kind }) => s("svg", { class: "icon", viewBox: "-2 -2 20 20", role: "img", "aria-label": KINDS[kind] }, s("title", {}, KINDS[kind]), s("path", { d: ICONS[kind] }));
 
-export class TranscriptCard {
-  // Without `step` the card follows the active step, and without `attempt` the latest attempt.
-  constructor(runId, signal, step, attempt) {
-    this.runId = runId;
-    this.path = pathOf(runId);
-    this.signal = signal;
-    this.choice = { step: step || null, attempt: /^\d+$/.test(attempt ?? "") ? Number(attempt) : null, start: 0 };
-    this.isTiming = false;
-    this.isExpanded = false;
-    this.rows = new Map(); // rows are reused, so that an update keeps expanded values and the selected text
-    this.steps = h("select", { "aria-label": "Step", onchange: () => this.show(this.steps.value) });
-    this.attempts = h("span", { class: "chips", role: "group", "aria-label": "Attempts" });
-    this.totals = h("span", { class: "dim totals" });
-    this.filter = h("select", { "aria-label": "Filter calls", onchange: () => this.drawCalls() }, Object.keys(FILTERS).map((name) => h("option", {}, name)));
-    this.search = h("input", { type: "search", placeholder: "Search calls", "aria-label": "Search calls", oninput: () => this.drawCalls() });
-    this.tabs = ["Conversation", "Timing"].map((name, index) => h("button", { type: "button", id: name.toLowerCase(), onclick: () => this.setTiming(index === 1) }, name));
-    this.expand = h("button", { type: "button", onclick: () => this.toggleExpanded() }, "Expand all");
-    this.tools = h("div", { class: "row tools" }, h("span", { class: "tabs" }, this.tabs), this.filter, this.search, this.expand,
-      h("button", { type: "button", id: "download", title: "Save this page of the transcript as JSON", onclick: () => this.download() }, "Download"));
-    this.list = h("ol", { class: "calls", tabindex: 0, "aria-label": "Calls" });
-    this.pager = h("div", { class: "row dim pager" });
+export function readTranscript({ runId, step, attempt }, start, size, signal) {
+  return get(`${pathOf(runId)}/trace?${new URLSearchParams({ step, attempt, start, count: size })}`, signal);
+}
+
+export function matches(call, query) {
+  const values = [call.arguments, call.result ?? "", call.error ?? "", ...call.rules.flatMap(({ rule, hint }) => [rule, hint])];
+  return values.some((value) => textOf(value).toLowerCase().includes(query));
+}
+
+export class Details {
+  constructor(page) {
+    Object.assign(this, { page, signal: page.signal });
+    this.rows = new Map(); // Rows are reused, so that an update keeps expanded values and the selected text.
+    this.head = h("header");
     this.outcome = h("div", { class: "outcome" });
-    this.element = h("section", { class: "card transcript", "aria-label": "Transcript", hidden: true },
-      h("div", { class: "row" }, h("h2", {}, "Transcript"), this.steps, this.attempts, h("span", { class: "grow" }), this.totals),
-      this.tools, this.list, this.pager, this.outcome);
+    this.list = h("ol", { class: "calls", "aria-label": "Calls" });
+    this.pager = h("div", { class: "row dim pager" });
+    this.element = h("aside", { class: "details", tabindex: 0, "aria-label": "Details" }, this.head, this.outcome, this.list, this.pager);
   }
 
-  // Accept the latest view of the run, and reload the transcript if it may have changed.
-  async update(run) {
-    this.run = run;
-    const shown = run.steps_shown;
-    const hasDetails = (step) => step.calls || step.attempts > 1 || (step.attempts && step.status !== "committed");
-    const active = shown.find((step) => step.status !== "committed" && hasDetails(step)) ?? shown.findLast(hasDetails);
-    const name = this.choice.step ?? active?.name;
-    if (name === undefined) return;
-    const step = shown.find((one) => one.name === name);
-    const version = JSON.stringify([name, this.choice, step?.status === "committed" ? step.position : run.records]);
+  async show(node, run, offset = node.key === this.node?.key ? this.offset : 0) {
+    const version = JSON.stringify([node.key, offset, node.attempt, node.status, node.calls, node.seconds, run.waits.length, node.status === "running" && run.records]);
     if (version === this.version) return;
     this.version = version;
     try {
-      const transcript = await this.read(name, this.choice.attempt, this.choice.start, PAGE_CALLS);
-      if (version === this.version) this.draw(transcript);
+      const size = ["step", "attempt"].includes(node.kind) ? PAGE_CALLS : Math.min(PAGE_CALLS, Math.max(1, node.calls - offset));
+      const transcript = await readTranscript(node, node.first_call + offset, size, this.signal);
+      const reply = await this.readRejectedReply(node, transcript);
+      if (version !== this.version) return;
+      if (node.key !== this.node?.key || offset !== this.offset) {
+        this.rows.clear();
+        this.element.scrollTop = 0;
+      }
+      Object.assign(this, { node, run, offset, transcript });
+      this.drawHead();
+      this.drawOutcome(reply);
+      this.drawCalls();
     } catch (error) {
       if (version === this.version) this.version = null;
       if (!this.signal.aborted) toast(error.message, "bad");
     }
   }
 
-  read(step, attempt, start, size) {
-    return get(`${this.path}/trace?${new URLSearchParams({ step, start, count: size, ...(attempt === null ? {} : { attempt }) })}`, this.signal);
+  // A rejected output is stored only on request, but the replies of models always are.
+  async readRejectedReply(node, { status, output_position: position }) {
+    const attempt = node.kind === "verdict" ? node.parent : node.children.findLast(({ kind }) => kind === "attempt") ?? node;
+    const last = status === "rejected" && position === null && ownModelCalls(attempt).at(-1);
+    return last ? (await readTranscript(node, last.first_call, 1, this.signal)).calls[0]?.result?.content : null;
   }
 
-  async show(step, attempt = null, start = 0) {
-    this.choice = { step, attempt, start };
-    history.replaceState(null, "", runLink(this.runId, step, attempt));
-    await this.update(this.run);
+  drawHead() {
+    const { node, page } = this;
+    const isOwnStep = node.kind === "step" && node.runId === page.runId;
+    const goal = isOwnStep && this.run.graph.find(({ name }) => name === node.name)?.goal;
+    const place = node.kind !== "step" && `in ${node.step}${node.kind === "attempt" ? "" : `, attempt ${node.attempt}`}`;
+    const timing = node.started_at !== null && [`started ${clock(node.started_at)}`, node.status !== "running" && duration(node.seconds)];
+    this.head.dataset.kind = node.kind;
+    this.head.dataset.status = node.status;
+    replace(this.head,
+      h("div", { class: "row" }, iconOf(node), h("h3", {}, node.name), node.kind !== "agent" && badge(node.status), h("span", { class: "grow" }),
+        node.calls > 0 && h("button", { type: "button", class: "plain", id: "download", title: "Save these calls as JSON", onclick: () => this.download() }, "Download"),
+        isOwnStep && page.mayFork && h("button", { type: "button", class: "plain", id: "fork-here", onclick: () => page.fork(node.name) }, "Fork from here…")),
+      h("p", { class: "dim meta" }, [[node.kind !== "attempt" && KINDS[node.kind], place].filter(Boolean).join(" "), timing, node.is_replayed && "reused, not run again", usage(node.cost)].flat().filter(Boolean).join(" · ")),
+      goal && h("p", { class: "goal" }, goal));
   }
 
-  reveal() {
-    this.element.scrollIntoView({ block: "start" });
-  }
-
-  setTiming(isTiming) {
-    this.isTiming = isTiming;
-    this.drawCalls();
-  }
-
-  toggleExpanded() {
-    this.isExpanded = !this.isExpanded;
-    this.expand.textContent = this.isExpanded ? "Collapse all" : "Expand all";
-    this.rows.clear();
-    this.drawCalls();
-  }
-
-  download() {
-    const { step, attempt } = this.transcript;
-    const url = URL.createObjectURL(new Blob([JSON.stringify(this.transcript, null, 2)], { type: "application/json" }));
-    h("a", { href: url, download: `${this.runId}-${step}-${attempt}.json` }).click();
-    URL.revokeObjectURL(url);
-  }
-
-  draw(transcript) {
-    const page = JSON.stringify([transcript.step, transcript.attempt, this.choice.start]);
-    const { list } = this;
-    const isAtEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
-    const isSamePage = page === this.page;
-    if (!isSamePage) this.rows.clear();
-    this.page = page;
-    this.transcript = transcript;
-    this.element.hidden = false;
-    keepingFocus(this.element, () => {
-      this.drawChoices();
-      this.drawCalls();
-      this.drawOutcome();
-    });
-    if (isSamePage ? isAtEnd : transcript.status === "running") list.scrollTop = list.scrollHeight;
-    else if (!isSamePage) list.scrollTop = 0;
-  }
-
-  drawChoices() {
-    const { step, attempt, attempts, total, cost, calls, next } = this.transcript;
-    const names = [...new Set([...this.run.steps_shown.map((one) => one.name), step])];
-    if (this.steps.length !== names.length) replace(this.steps, names.map((name) => h("option", { value: name }, name)));
-    this.steps.value = step;
-    replace(this.attempts, attempts.map((one) => h("button", {
-      type: "button", class: "chip", "data-status": one.status, "data-key": `attempt ${one.attempt}`, "aria-pressed": String(one.attempt === attempt),
-      onclick: () => this.show(step, one.attempt),
-    }, `Attempt ${one.attempt}: ${one.status.replace("_", " ")}`)));
-    this.totals.textContent = [count(total, "call"), ...usage(cost)].join(" · ");
-    const { start } = this.choice;
-    const turn = (name, to) => h("button", { type: "button", "data-key": name, disabled: to === null, onclick: () => this.show(step, attempt, to) }, name);
-    replace(this.pager, total > PAGE_CALLS && [turn("Previous", start ? start - PAGE_CALLS : null), turn("Next", next),
-      `Calls ${number(start + 1)} to ${number(start + calls.length)} of ${number(total)}. Filters and search apply to this page.`]);
+  drawOutcome(reply) {
+    const { node, transcript } = this;
+    const { attempt, status, error, traceback, questions, output_position: position } = transcript;
+    // The transcript has only the attempt's last verdict.
+    const verdict = node.kind !== "verdict" || node === node.parent.children.at(-1) ? transcript.verdict : null;
+    const key = JSON.stringify([node.key, attempt, status, verdict, questions, position]);
+    if (key === this.outcomeKey) return;
+    this.outcomeKey = key;
+    if (!["step", "attempt", "verdict"].includes(node.kind)) return replace(this.outcome);
+    const option = [h("code", {}, "wrap(keep_rejected=True)"), ", or ", h("code", {}, "keep_rejected = true"), " for a served pipeline."];
+    return replace(this.outcome,
+      questions.map((question) => section("Question", valueBox(question))),
+      verdict && section("Verdict", h("div", { class: "ruling", "data-status": { pass: "passed", reject: "rejected" }[verdict.kind] ?? "undecided" },
+        h("strong", {}, `${verdict.verifier}: ${verdictName(verdict)}`), verdict.confidence < 1 && h("span", { class: "dim meta" }, ` confidence ${number(verdict.confidence, 2)}`), remarksOf(verdict))),
+      !verdict && node.kind === "verdict" && node.summary && section("Verdict", valueBox(node.summary)),
+      error && section("Error", h("p", { class: "is-bad" }, error), traceback && h("pre", { class: "output" }, traceback)),
+      position !== null && section("Output", outputBox(pathOf(node.runId), { position }, this.signal)),
+      position === null && status === "rejected" && (reply
+        ? section("The model's last reply", valueBox(reply), h("p", { class: "dim size" }, "Model replies are always stored. To store the step's rejected return value too, use ", option))
+        : section("Output", h("p", { class: "dim" }, "To store rejected outputs in new runs, use ", option))),
+      verdict && transcript.judge_prompt && section("The judge's prompt", valueBox(transcript.judge_prompt)),
+      node.kind === "verdict" && verdict?.prompt && !transcript.judge_prompt && h("p", { class: "dim size" }, "A judge's prompt is stored only if the output did not pass, and not in a batch."),
+      status === "pending" && h("p", { class: "dim" }, "This step has not started."),
+      node.calls > 0 && node.kind !== "verdict" && h("h4", {}, node.children[0]?.kind === "attempt" ? `Calls of attempt ${attempt}` : "Calls"));
   }
 
   drawCalls() {
-    const { calls, total } = this.transcript;
-    const query = this.search.value.toLowerCase();
-    const contains = (call) => [call.name, call.arguments, call.result ?? "", call.error ?? "", ...call.rules.flatMap(({ rule, hint }) => [rule, hint])]
-      .some((value) => textOf(value).toLowerCase().includes(query));
-    const shown = calls.filter((call) => FILTERS[this.filter.value](call) && (!query || contains(call)));
-    const rows = shown.map((call) => (this.isTiming ? this.timingRow(call) : this.conversationRow(call)));
-    if (!rows.length) rows.push(h("li", { class: "empty" }, total ? "No calls match." : "This attempt has recorded no calls."));
-    this.list.classList.toggle("is-long", calls.length > LONG_LIST_CALLS);
+    const { node, offset } = this;
+    const calls = node.calls ? this.transcript.calls : [];
+    const top = Math.min(...calls.map(({ depth }) => depth));
+    const rows = calls.map((call) => {
+      const key = `${call.position} ${call.index} ${call.depth} ${call.status}`;
+      if (!this.rows.has(key)) this.rows.set(key, this.fill(h("li", { class: "call", "data-kind": call.kind, "data-status": statusOf(call) }), call));
+      this.rows.get(key).style.setProperty("--depth", Math.min(call.depth - top, MAX_INDENT));
+      return this.rows.get(key);
+    });
     const kept = new Set(rows);
     for (const row of [...this.list.children]) if (!kept.has(row)) row.remove();
     let next = this.list.firstChild;
@@ -156,77 +141,42 @@ export class TranscriptCard {
       if (row === next) next = next.nextSibling;
       else this.list.insertBefore(row, next);
     }
-    this.tools.hidden = !total;
-    this.expand.disabled = this.isTiming;
-    this.tabs.forEach((tab, index) => tab.setAttribute("aria-pressed", String(this.isTiming === (index === 1))));
+    const turn = (name, to) => h("button", { type: "button", disabled: to < 0 || to >= node.calls, onclick: () => this.show(node, this.run, to) }, name);
+    replace(this.pager, node.calls > PAGE_CALLS && [turn("Previous", offset - PAGE_CALLS), turn("Next", offset + PAGE_CALLS),
+      `Calls ${number(offset + 1)} to ${number(offset + calls.length)} of ${number(node.calls)}`]);
   }
 
-  conversationRow(call) {
-    const key = `${call.position} ${call.index} ${call.depth} ${call.status}`;
-    if (!this.rows.has(key)) this.rows.set(key, this.fill(h("li", { class: "call", "data-kind": call.kind, "data-status": statusOf(call), "data-index": call.index }), call));
-    return this.rows.get(key);
-  }
-
-  fill(row, call, isComplete = false) {
-    const { step, attempt } = this.transcript;
+  // Draw a call. The server shortens its values less if it is the only call of a request.
+  fill(row, call, isComplete = this.node.calls === 1 && this.node.kind === call.kind) {
+    const { node } = this;
     const loadAll = async () => {
       try {
-        const [found] = (await this.read(step, attempt, call.index, 1)).calls;
+        const [found] = (await readTranscript(node, call.index, 1, this.signal)).calls;
         if (found?.position === call.position) this.fill(row, found, true);
       } catch (error) {
         toast(error.message, "bad");
       }
     };
-    const notes = [call.attempt < attempt && `from attempt ${call.attempt}`, call.is_repeat && "repeat, not run again"].filter(Boolean);
+    const status = statusOf(call);
+    const isSelected = node.kind === call.kind && node.first_call === call.index;
+    const note = call.is_repeat ? "repeat, not run again" : call.attempt < node.attempt && `from attempt ${call.attempt}`;
     const part = ([label, value]) => h("div", { class: "part", "data-label": label }, h("span", { class: "label" }, label),
-      value instanceof Node ? value : valueBox(value, this.isExpanded || isComplete));
-    row.style.setProperty("--depth", Math.min(call.depth, MAX_INDENT));
+      value instanceof Node ? value : valueBox(value, isComplete && (isSelected || node.calls > 1)));
     replace(row,
-      h("div", { class: "call-head" }, titleOf(call), h("span", { class: "grow" }),
-        h("span", { class: "dim meta", title: `Started at ${clock(call.started_at)}` }, [...notes, ...usage(call.cost), elapsed(call)].filter(Boolean).join(" · "))),
+      !isSelected && h("div", { class: "call-head" }, iconOf(call), call.kind !== "question" && h("span", { class: "name" }, call.name), status !== "succeeded" && badge(status),
+        call.agent && h("span", { class: "dim meta agent" }, call.agent), h("span", { class: "grow" }), note && h("span", { class: "dim meta" }, note)),
       partsOf(call).map(part),
       call.is_truncated && h("p", { class: "dim shortened" }, "Long values were shortened. ",
         isComplete ? "To see everything, use agentraft show --transcript --full." : h("button", { type: "button", class: "plain", onclick: loadAll }, "Load the whole call")));
     return row;
   }
 
-  timingRow(call) {
-    const bar = h("span", { class: "span" });
-    bar.style.left = `min(${100 * call.span[0]}%, 100% - 3px)`;
-    bar.style.width = `${100 * (call.span[1] - call.span[0])}%`;
-    const open = () => {
-      this.setTiming(false);
-      this.list.querySelector(`[data-index="${call.index}"]`).scrollIntoView({ block: "nearest" });
-    };
-    const row = h("li", { class: "timing", "data-kind": call.kind, "data-status": statusOf(call) },
-      h("button", { type: "button", class: "plain", title: `Started at ${clock(call.started_at)}`, onclick: open }, titleOf(call)),
-      h("span", { class: "track", title: "Long idle periods are shortened" }, bar), h("span", { class: "dim meta" }, elapsed(call)),
-      h("span", { class: "dim meta usage" }, usage(call.cost).join(" · ")));
-    row.style.setProperty("--depth", Math.min(call.depth, MAX_INDENT));
-    return row;
+  download() {
+    const { run_id: runId, step, attempt } = this.transcript;
+    const url = URL.createObjectURL(new Blob([JSON.stringify(this.transcript, null, 2)], { type: "application/json" }));
+    h("a", { href: url, download: `${runId}-${step}-${attempt}.json` }).click();
+    URL.revokeObjectURL(url);
   }
-
-  drawOutcome() {
-    const { step, attempt, status, verdict, error, traceback, questions, output_position: position } = this.transcript;
-    const key = JSON.stringify([step, attempt, status, verdict, questions, position]);
-    if (key === this.outcomeKey) return;
-    this.outcomeKey = key;
-    replace(this.outcome,
-      h("div", { class: "row" }, h("h3", {}, "Outcome"), badge(status), verdict && h("span", { class: "dim" }, `${verdict.verifier}: ${verdictName(verdict)}`)),
-      questions.map((question) => h("div", { class: "part" }, h("span", { class: "label" }, "Question"), valueBox(question))),
-      position !== null && outputBox(this.path, { position }, this.signal),
-      position === null && status === "rejected" && h("p", { class: "dim" }, "The rejected output was not kept. To keep it in new runs, use ",
-        h("code", {}, "wrap(keep_rejected=True)"), ", ", h("code", {}, "--set keep_rejected=true"), ", or ", h("code", {}, "keep_rejected = true"), " for a served pipeline."),
-      remarksOf(verdict),
-      error && h("p", { class: "is-bad" }, error),
-      traceback && h("pre", { class: "output" }, traceback));
-  }
-}
-
-function titleOf(call) {
-  const status = statusOf(call);
-  return [h("span", { class: "dim index" }, call.index + 1), h("span", { class: "kind" }, KINDS[call.kind]),
-    call.kind === "question" ? null : h("span", { class: "name" }, call.name), status === "succeeded" ? null : badge(status)];
 }
 
 // Return the [label, value] pairs that show a call as part of a conversation.

@@ -39,7 +39,7 @@ from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
-from agentraft_ray._providers.limited_calls import model_names
+from agentraft_ray._providers.limited_calls import is_batch, model_names
 from agentraft_ray._providers.options import RequestOptions, thinking_budget, version_of
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray._providers.registry import server_address
@@ -430,6 +430,10 @@ class LLMVerifier(ThresholdVerifier):
                     # A calibrated threshold must not pass windows that were never read.
                     facts["score"] = 1.0
                 facts["evidence"] = notes + where + _quoted_in(judgement, part)
+                if isinstance(judgement, Judgement) and not is_batch():
+                    # A rejected output is stored only with `keep_rejected`.
+                    user = user_prompt(context, "[The output is omitted here.]", number, len(parts))
+                    facts["judge_prompt"] = f"{user}\n\nSYSTEM PROMPT\n{self._system}"
                 return self._with_allowed_blame(self._not_passed(judgement, facts), request)
             lowest = min(lowest, judgement.confidence)
             reasons.append(judgement.reasoning)
