@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, TypeAlias, Union
 
 from langchain_core.exceptions import ContextOverflowError
@@ -24,6 +24,7 @@ from langgraph.pregel import Pregel
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.answers import HumanAnswer
@@ -36,11 +37,13 @@ from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
-from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["langgraph"]
 
 _Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
+_Values: TypeAlias = Mapping[str, Any]
+_RESERVED_KEYS = {"thread_id", "checkpoint_id", "checkpoint_ns"}
 # These errors are matched by name, because the langchain package is optional.
 _FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
 
@@ -61,6 +64,7 @@ def langgraph(
     sub_agents: Sequence[_Graph] = (),
     on_outage: OnOutage = "wait",
     max_steps: int | None = None,
+    configurable: _Values | Callable[[StepContext], _Values | Awaitable[_Values]] | None = None,
 ) -> StepFunction:
     """Return a step function that runs a compiled graph, such as the result of `create_agent`.
 
@@ -99,12 +103,17 @@ def langgraph(
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.
+        configurable: The values of ``config["configurable"]``, or a function that returns them for
+            the step's context. They are not stored, so they may contain a tenant's key. The
+            `thread_id` is always the run's id.
 
     Raises:
         InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
     """
     _check_graph(graph)
     _check_options(graph, messages, prompt, output)
+    if not callable(configurable):
+        _check_configurable(configurable)
     options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
     graphs = [inner for member in (graph, *sub_agents) for inner in graphs_within(member)]
     tools = {name: tool for member in graphs for name, tool in tools_of(member).items()}
@@ -123,7 +132,10 @@ def langgraph(
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
         run.note_names(tools)
-        config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
+        values = await awaited(configurable(ctx)) if callable(configurable) else configurable
+        with run.checking():
+            _check_configurable(values)
+        config: RunnableConfig = {"configurable": {**(values or {}), "thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
         request = _initial_state(await run.prepared(await awaited(prompt(ctx))), messages)
@@ -137,6 +149,7 @@ def langgraph(
 
     def settings() -> dict[str, object]:
         return {
+            **({"configurable": _remove_credentials(configurable)} if configurable else {}),
             "agents": [*map(_prompt_and_model, filter(None, map(_agent_arguments, graphs)))],
             "run": (prompt, output, messages, max_steps),
             "tools": sorted(name for one in graphs for name in (*one.nodes, *tools_of(one))),
@@ -275,6 +288,32 @@ def _check_graph(graph: object) -> None:
     for subgraph in graphs_within(graph):
         if problem := unsupported_feature(subgraph):
             raise InvalidConfig(problem)
+
+
+def _remove_credentials(configurable: object) -> object:
+    """Return the values that belong to the step's version, which a new key must not change."""
+    if not isinstance(configurable, Mapping):
+        return configurable
+    return {
+        name: value
+        for name, value in configurable.items()
+        if isinstance(value, int | float) or not is_secret_variable(name, str(value))
+    }
+
+
+def _check_configurable(values: object) -> None:
+    if values is None:
+        return
+    if not isinstance(values, Mapping):
+        raise InvalidConfig(
+            "configurable must be a mapping, or a function that returns one, got "
+            f"{type(values).__name__}."
+        )
+    if reserved := sorted(values.keys() & _RESERVED_KEYS):
+        raise InvalidConfig(
+            f"configurable must not set {reserved}, because the run's log replaces the graph's "
+            "checkpoints. Remove these keys."
+        )
 
 
 def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object) -> None:

@@ -1214,3 +1214,33 @@ async def test_nodes_after_a_renamed_node_run_again(caplog: pytest.LogCaptureFix
         await runs.answer("r", "second answer")
         assert (await runs.resume("r")).output == {"value": 2, "log": [2, "second answer"]}
     caplog.clear()  # This replay is not exact.
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+async def test_configurable_values_reach_the_nodes(is_function: bool) -> None:
+    def node(state: State, config: RunnableConfig) -> State:
+        return {"value": config["configurable"]["depth"]}
+
+    values = {"depth": 3, "api_key": "QZX7h2Lm"}
+    step = step_of(
+        chain(node), output="value", configurable=(lambda ctx: values) if is_function else values
+    )
+    store = InMemoryCheckpointStore()
+    async with coordinator_of(step)(store) as coordinator:
+        assert (await coordinator.run(Task("Work.", id="run"))).output == 3
+        assert "QZX7h2Lm" not in repr(await store.read("run"))
+
+
+def test_configurable_values_are_in_the_version_but_keys_are_not() -> None:
+    def describe(**values: Any) -> Any:
+        return step_of(chain(lambda _: {}), configurable=values).declared_settings()["configurable"]
+
+    assert describe(max_tokens=9, api_key="old") == describe(max_tokens=9, api_key="new")
+    assert describe(max_tokens=9) != describe(max_tokens=10)
+
+
+async def test_configurable_cannot_select_a_thread() -> None:
+    with pytest.raises(InvalidConfig, match="thread_id"):
+        step_of(chain(lambda _: {}), configurable={"thread_id": "7"})
+    step = step_of(chain(lambda _: {}), configurable=lambda ctx: {"thread_id": "7"})
+    assert_final(await run(step), "thread_id")
