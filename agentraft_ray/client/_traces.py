@@ -105,6 +105,8 @@ class Attempts:
 
     def has_started(self, state: RunState) -> bool:
         """Return True if the log has a record of the step's current attempt."""
+        if self.step >= state.plan.size:  # The step belongs to another release of the pipeline.
+            return False
         return (
             state.is_committed(self.step)
             or self.step in state.proposed

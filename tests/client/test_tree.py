@@ -117,3 +117,28 @@ async def test_judges_prompt_is_stored_only_with_a_rejection_outside_a_batch() -
     assert "Name the city" in rejected.judge_prompt
     assert "Paris" not in repr(await store.read("run"))
     assert (passed.judge_prompt, in_batch.status, in_batch.judge_prompt) == ("", "rejected", "")
+
+
+async def test_step_of_a_later_release_is_in_the_tree() -> None:
+    errors = [ValueError("Not yet."), ValueError("Not yet.")]
+
+    def work(ctx: StepContext) -> str:
+        if errors:
+            raise errors.pop()
+        return "Done."
+
+    first = Step("first", work, max_retries=0)
+    store = InMemoryCheckpointStore()
+    async with wrap(Pipeline([first], "p"), store=store, verifier=RulesVerifier()) as old:
+        await old.run(Task("Write", id="run"))
+        await old.retry("run")
+    steps = [first, Step("added", lambda ctx: "Added.")]
+    async with wrap(Pipeline(steps, "p"), store=store, verifier=RulesVerifier()) as new:
+        assert (await new.retry("run")).success
+        tree = await new.client.tree("run")
+        transcript = await new.client.transcript("run", "added")
+    assert [(step.name, step.status) for step in tree.steps] == [
+        ("first", "committed"),
+        ("added", "committed"),
+    ]
+    assert transcript.status == "committed"

@@ -30,7 +30,7 @@ _UNFINISHED = (None, "queued", "in_progress")
 
 def read(body: Json) -> ModelResponse:
     """Interpret an interaction."""
-    steps = body.get("steps") or ()
+    steps = body.get("steps") or []
     thoughts = [step for step in steps if step["type"] == "thought"]
     status = body.get("status")
     return ModelResponse(
