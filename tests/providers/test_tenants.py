@@ -13,6 +13,7 @@ from agentraft_ray import (
     LLMVerifier,
     Pipeline,
     RulesVerifier,
+    RunResult,
     Step,
     StepContext,
     Task,
@@ -198,3 +199,28 @@ async def test_refused_client_is_closed_after_its_last_request() -> None:
     may_end.set()
     await in_flight
     assert client.is_closed
+
+
+@pytest.mark.slow
+async def test_refused_probe_leaves_the_probe_to_another_run(server: ModelServer) -> None:
+    server.script = lambda request: Reply(text="Wrong.")
+    step = Step(
+        "answer",
+        make_step("direct", server).fn,
+        verifier=lambda output: output == "Hello.",
+        max_retries=0,
+    )
+    async with wrap(
+        step, store="memory", failure_threshold=3, cooldown_seconds=0.5, on_breaker_open="fail"
+    ) as coordinator:
+
+        async def run_for(tenant: str) -> RunResult:
+            return await coordinator.run(Task("Greet", {"tenant": tenant}))
+
+        async with asyncio.timeout(60):
+            while (await run_for("b")).error_kind != "CircuitBreakerOpen":
+                pass
+            server.script = refusing(REFUSALS["revoked key"], Reply(text="Hello."))
+            while (await run_for("a")).error_kind == "CircuitBreakerOpen":
+                await asyncio.sleep(0.05)
+        assert (await run_for("b")).success
