@@ -211,7 +211,12 @@ async def test_refused_probe_leaves_the_probe_to_another_run(server: ModelServer
         max_retries=0,
     )
     async with wrap(
-        step, store="memory", failure_threshold=3, cooldown_seconds=0.5, on_breaker_open="fail"
+        step,
+        store="memory",
+        verifier=RulesVerifier(),
+        failure_threshold=3,
+        cooldown_seconds=0.5,
+        on_breaker_open="fail",
     ) as coordinator:
 
         async def run_for(tenant: str) -> RunResult:
