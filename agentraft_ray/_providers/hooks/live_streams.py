@@ -18,6 +18,7 @@ Recording: TypeAlias = "asyncio.Future[WireData] | concurrent.futures.Future[Wir
 
 _FINAL_TYPES = (
     "error",
+    "interaction.completed",
     "message_delta",
     "response.completed",
     "response.failed",
@@ -125,7 +126,8 @@ class LiveStream:
 
 def _ends_reply(event: Json) -> bool:
     """Return True for an error, and for the event with the reason why a model has stopped."""
-    if is_error(event) or "messageStop" in event or event.get("type") in _FINAL_TYPES:
+    kind = event.get("type") or event.get("event_type")
+    if is_error(event) or "messageStop" in event or kind in _FINAL_TYPES:
         return True
     choices = event.get("choices") or event.get("candidates")
     return isinstance(choices, list) and any(

@@ -65,6 +65,9 @@ class RunningAgent(Protocol):
     def records_tools(self) -> bool:
         """Whether the tool results in the calling code's requests are already in the trace."""
 
+    def find_agent_name(self) -> str:
+        """Return the name of the agent to which the calling code belongs, or ""."""
+
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send."""
 
@@ -287,11 +290,13 @@ class StepRecorder:
             return {"content": response.text, "tool_calls": calls}
 
         messages = _described(_new_messages(prompt, position, hints), self._ctx.task)
+        agent = agent_of_step()
         trace = TraceSpec(
             "model",
             _name_of(request),
             lambda: {"messages": messages},
             shown,
+            agent="" if agent is None else label(agent.find_agent_name()),
             remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
             conversation=position.conversation if self._is_main(prompt) else b"",
             system_id=position.system_id,
@@ -406,7 +411,7 @@ def _problem_with(request: ModelRequest) -> str | None:
     if request.wire is None and "embed" not in request.operation.lower():
         return f"the operation {request.operation}. Move it to another step"
     for option in ("background", "conversation"):
-        if request.wire == "openai_responses" and body.get(option):
+        if request.wire in ("openai_responses", "interactions") and body.get(option):
             return f"a request with {option}=, whose state is at the provider. Remove the option"
     if not body:
         return "a request whose body is a file or not JSON. Pass the bytes of a JSON object"
