@@ -43,7 +43,7 @@ async def serve(model: str | None, port: int) -> None:
 
 
 @click.command()
-@click.option("--model", help="A real model, such as openai:gpt-6-luna.")
+@click.option("--model", help="A real model, in the form provider:name.")
 @click.option("--port", default=8000, show_default=True, help="The port on 127.0.0.1.")
 def main(model: str | None, port: int) -> None:
     """Serve a page on which you submit a ticket, watch its run and approve the reply."""

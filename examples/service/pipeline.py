@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agentraft_ray import Pipeline, Step, StepContext, llm
 
-MODEL = os.environ.get("SERVICE_MODEL", "openai:gpt-6-luna")
+MODEL = os.environ["SERVICE_MODEL"]  # in the form provider:name
 OUTBOX = Path(os.environ.get("SERVICE_OUTBOX", ".agentraft/outbox.jsonl"))
 
 

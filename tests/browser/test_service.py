@@ -40,6 +40,7 @@ class Deployment:
         self.processes: list[subprocess.Popen[bytes]] = []
         self.environment = os.environ | {
             "AGENTRAFT_HOME": str(folder / "store"),
+            "SERVICE_MODEL": "openai:scripted",
             "SERVICE_OUTBOX": str(folder / "outbox.jsonl"),
         }
 
