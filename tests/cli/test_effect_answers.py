@@ -75,7 +75,7 @@ def test_answer_names_one_of_several_effects(agentraft: Command, project: Path) 
 def test_fork_of_an_edited_pipeline_leaves_no_copy(agentraft: Command, project: Path) -> None:
     (project / "edited.py").write_text(SOURCE)
     agentraft("run", "edited:unchecked", "--goal", "bank-4", "--id", "paid-4")
-    (project / "edited.py").write_text(SOURCE.replace("[read, pay]", "[read, pay, book]"))
+    (project / "edited.py").write_text(SOURCE.replace("[read, pay]", "[read, book]"))
     sys.modules.pop("edited", None)
     forking = agentraft("retry", "paid-4", "--step", "read", "--id", "orphan", code=1)
     assert "--pipeline" in forking.err
