@@ -542,9 +542,10 @@ class StepJournal:
         return self.history.catalog.key_of(effect_id)
 
     @property
-    def has_children_to_settle(self) -> bool:
-        """Whether the step has cancelled a child run with effects, or has left one running."""
-        return self.history.has_stopped or bool(self.history.open_children)
+    def has_calls_to_settle(self) -> bool:
+        """Whether an effect or child run of this execution has failed, was stopped or is open."""
+        history = self.history
+        return history.has_stopped or history.may_lack_replies or bool(history.open_children)
 
     async def finish(self) -> None:
         """Account for the earlier effects that the step has returned without."""

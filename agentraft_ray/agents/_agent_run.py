@@ -35,6 +35,7 @@ from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import by_name, normalized
+from agentraft_ray.agents._mcp import run_with_mcp_rules
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
@@ -257,6 +258,7 @@ class AgentRun:
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
+        work = functools.partial(run_with_mcp_rules, self.journal, work, ToolFailed)
         gate = self.journal.gate
         declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.

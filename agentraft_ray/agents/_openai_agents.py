@@ -29,6 +29,7 @@ from agents import (
     Runner,
     StreamEvent,
 )
+from agents.mcp import MCPServerSse, MCPServerStdio, MCPServerStreamableHttp
 from agents.run import DEFAULT_MAX_TURNS
 from agents.tool import (
     invoke_function_tool,
@@ -43,8 +44,9 @@ from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
+from agentraft_ray._worker.effects.mcp_requests import is_session_usable
 from agentraft_ray._worker.journal.interception import InjectedError
-from agentraft_ray._worker.journal.scopes import current_scope
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -102,7 +104,8 @@ def openai_agents(
 
     Model calls, function tools and MCP tools are replayed after an interruption, also those of
     handoff targets and sub-agents. A tool call that needs approval waits for a human. A tripped
-    input guardrail and an exceeded `max_turns` fail the step without a retry.
+    input guardrail and an exceeded `max_turns` fail the step without a retry. Each execution
+    connects the MCP servers that are not connected, and closes them when it ends.
 
     Args:
         agent: The starting agent. It is not modified.
@@ -191,16 +194,11 @@ def openai_agents(
             else previous_response_id,
         )
         with _final_errors(run):
-            items = _input(await run.prepared(await awaited(prompt(ctx))))
-            result = await run_once(items, context=make_context(ctx))
-            while calls := result.interruptions:
-                state = result.to_state()
-                asked = (run.approve(call.qualified_name, call.arguments) for call in calls)
-                for call, is_approved in zip(calls, await asyncio.gather(*asked), strict=True):
-                    (state.approve if is_approved else state.reject)(call)
-                    if is_approved:
-                        run.approved.add((call.qualified_name, call.call_id))
-                result = await run_once(state)
+            async with contextlib.aclosing(run.servers):
+                items = _input(await run.prepared(await awaited(prompt(ctx))))
+                result = await run_once(items, context=make_context(ctx))
+                while result.interruptions:
+                    result = await run_once(await run.decide_approvals(result))
         return result.final_output
 
     def settings() -> dict[str, object]:
@@ -227,6 +225,18 @@ class _Run(AgentRun):
     def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
         super().__init__(ctx, options)
         self.approved: set[tuple[str, str]] = set()
+        self.servers = _Servers()
+
+    async def decide_approvals(self, result: Any) -> Any:
+        """Ask a human about a result's interruptions, and return the state that resumes it."""
+        calls = result.interruptions
+        state = result.to_state()
+        asked = (self.approve(call.qualified_name, call.arguments) for call in calls)
+        for call, is_approved in zip(calls, await asyncio.gather(*asked), strict=True):
+            (state.approve if is_approved else state.reject)(call)
+            if is_approved:
+                self.approved.add((call.qualified_name, call.call_id))
+        return state
 
     def separated(self, guardrails: Collection[Any]) -> list[Any]:
         """Return copies of input guardrails whose model calls are not the agent's own."""
@@ -263,7 +273,7 @@ class _Run(AgentRun):
 
         async def work(context: ToolContext[Any], arguments: str) -> Any:
             mcp_results: list[Any] = []
-            with assigned(_mcp_results, mcp_results):
+            with assigned(_mcp_results, mcp_results), self.servers.in_use(self.journal.scope):
                 result = await invoke_function_tool(
                     function_tool=raising, context=context, arguments=arguments
                 )
@@ -314,6 +324,67 @@ class _Run(AgentRun):
         return recorded
 
 
+class _Servers:
+    """The connections of one execution to the MCP servers that the user has not connected."""
+
+    def __init__(self) -> None:
+        self._copies: dict[int, tuple[Any, Any]] = {}  # The server and its copy, by its `id`.
+        self._connecting = asyncio.Lock()
+        self._effects: set[asyncio.Future[None]] = set()
+
+    async def connect(self, server: Any) -> Any:
+        """Return a server if it is connected, or else a connected copy that no other run shares."""
+        async with self._connecting:
+            if id(server) not in self._copies:
+                if not _needs_connection(server):
+                    return server
+                own = _copy_server(server)
+                await own.connect()
+                self._copies[id(server)] = server, own
+            return self._copies[id(server)][1]
+
+    @contextlib.contextmanager
+    def in_use(self, scope: Scope) -> Iterator[None]:
+        """Keep the connections open for an effect, which may outlive its attempt."""
+        done = asyncio.get_running_loop().create_future()
+        if scope.is_effect:
+            self._effects.add(done)
+        try:
+            yield
+        finally:
+            self._effects.discard(done)
+            done.set_result(None)
+
+    async def aclose(self) -> None:
+        """Close the connections once the effects in flight have ended."""
+        if self._copies:
+            await asyncio.shield(self._close())
+
+    async def _close(self) -> None:
+        if self._effects:
+            await asyncio.wait(self._effects)
+        closing = (own.cleanup() for _, own in self._copies.values())
+        # A broken connection raises its error again, although the step has already handled it.
+        await asyncio.gather(*closing, return_exceptions=True)
+
+
+def _needs_connection(server: Any) -> bool:
+    if not isinstance(server, MCPServerStdio | MCPServerSse | MCPServerStreamableHttp):
+        return False  # Only its author knows how to copy it.
+    return server.session is None or not is_session_usable(server.session)
+
+
+def _copy_server(server: Any) -> Any:
+    """Return an unconnected server with the same settings. The SDK has no method for this."""
+    own = copy.copy(server)
+    for name, value in vars(server).items():
+        if isinstance(value, asyncio.Lock | contextlib.AsyncExitStack):
+            setattr(own, name, type(value)())
+    own.session = None
+    own.invalidate_tools_cache()
+    return own
+
+
 class _WatchedServer:
     """A proxy for an MCP server. The SDK returns the server's errors as ordinary results."""
 
@@ -343,9 +414,10 @@ def _wrap_tool_listing() -> None:
         run = agent_of_step()
         if not isinstance(run, _Run):
             return await get_all_tools(agent, *args, **kwargs)
-        if agent.mcp_servers and run.options.named_effects:
+        if agent.mcp_servers:
+            servers = [await run.servers.connect(server) for server in agent.mcp_servers]
             agent = copy.copy(agent)
-            agent.mcp_servers = list(map(_WatchedServer, agent.mcp_servers))
+            agent.mcp_servers = list(map(_WatchedServer, servers))
         tools = await get_all_tools(agent, *args, **kwargs)
         with run.checking():
             run.note_tools(_function_tools(tools))

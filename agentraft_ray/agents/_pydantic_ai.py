@@ -7,6 +7,7 @@ import contextlib
 import copy
 import functools
 import json
+import sys
 import types
 import typing
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
@@ -49,6 +50,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
 from agentraft_ray._values.readable import as_json
+from agentraft_ray._worker.effects.mcp_requests import is_session_usable, unsent_failure
 from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -246,6 +248,10 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Wrap the agent's tools."""
+        leaves: list[AbstractToolset[Any]] = []
+        toolset.apply(leaves.append)
+        if any(map(_has_lost_session, leaves)):
+            toolset = toolset.visit_and_replace(_replace_lost_session)
         return _RecordedTools(toolset, self.run)
 
     async def wrap_tool_execute(
@@ -285,6 +291,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools of the next model request."""
+        self._check_sessions()
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
         self.run.note_tools(tools)
         return tools
@@ -310,6 +317,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
                 setattr(ctx, method, functools.partial(self._reject_change, name, method))
 
         async def work() -> Any:
+            self._check_sessions()
             try:
                 return await self.wrapped.call_tool(name, tool_args, ctx, tool)
             except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
@@ -335,8 +343,36 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             raise exceptions.CallDeferred(result.metadata, kind=result.kind)
         return result
 
+    def _check_sessions(self) -> None:
+        """Raise an outage if an MCP session has ended, so that the next execution opens another."""
+        leaves: list[AbstractToolset[Any]] = []
+        self.wrapped.apply(leaves.append)
+        if any(map(_has_lost_session, leaves)):
+            raise unsent_failure()
+
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")
+
+
+def _has_lost_session(toolset: Any) -> bool:
+    """Return True for an MCP toolset whose session has ended while a run or the user holds it."""
+    module = sys.modules.get("pydantic_ai.mcp")  # It needs an extra.
+    if module is None or not isinstance(toolset, module.MCPToolset):
+        return False
+    if not toolset.is_running or getattr(toolset, "_exit_stack", None) is None:
+        return False  # It connects when it is first used.
+    return not (toolset.client.is_connected() and is_session_usable(toolset.client.session))
+
+
+def _replace_lost_session(toolset: Any) -> Any:
+    """Return an unconnected copy of a toolset that has lost its session, and others unchanged."""
+    if not _has_lost_session(toolset):
+        return toolset
+    own = copy.copy(toolset)
+    own.client = toolset.client.new()
+    vars(own).pop("_enter_lock", None)
+    vars(own).update(_running_count=0, _exit_stack=None)
+    return own
 
 
 @contextlib.contextmanager

@@ -31,7 +31,11 @@ from strands.middleware import (
     ToolResultEvent,
 )
 from strands.types.agent import Limits
-from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
+from strands.types.exceptions import (
+    ContextWindowOverflowException,
+    EventLoopException,
+    MCPClientInitializationError,
+)
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
@@ -41,6 +45,7 @@ from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._values.readable import as_json
+from agentraft_ray._worker.effects.mcp_requests import unsent_failure
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray.agents._adapter import step_function
@@ -343,6 +348,8 @@ class _Hooks:
         if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
+            elif isinstance(error, MCPClientInitializationError):  # Its session has ended.
+                error = unsent_failure()
             raise ToolFailed(text_of(result["content"]) or as_json(result["content"])) from error
         del result["toolUseId"]
         match result:

@@ -2,7 +2,8 @@
 
 Before a new effect or child run, and before it returns, a step asks about each earlier effect that
 no current step has performed, received or shown to its model. A model may repeat even an effect
-that it has seen, so a similar call needs a human too. See decision record 0141.
+that it has seen, so a similar call needs a human too. So does an effect whose reply is still lost
+when the step returns. See decision record 0141.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from agentraft_ray._protocol.effect_questions import (
     earlier_effect_question,
     unknown_effect_question,
 )
-from agentraft_ray._protocol.messages import FindEffect, KnownEffect
-from agentraft_ray._protocol.records import CallDetails, EffectAnswer, ListedCall
+from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.messages import FindEffect, ForgetCalls, KnownEffect
+from agentraft_ray._protocol.records import CallDetails, CallRecorded, EffectAnswer, ListedCall
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
+from agentraft_ray._worker.journal.failures import has_lost_reply
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.listed_effects import (
     abandoned_effects,
@@ -205,7 +208,7 @@ class Accounting:
         The effects are not waived, so the answer does not authorize a new effect.
         """
         await self._history.prepare_to_return()
-        while await self._ask():
+        while await self._ask() or await self._ask_about_lost_reply():
             pass
         await self._history.drop_unrequested()
 
@@ -372,6 +375,44 @@ class Accounting:
         await self._history.refresh()
         return True
 
+    async def _ask_about_lost_reply(self) -> bool:
+        """Ask whether an effect with a lost reply has happened, or return False if none is left.
+
+        The step's output rests on the error that it has received in place of the reply. So the
+        journal forgets that error, and the next execution continues at the effect, with its result
+        or by running it again.
+        """
+        history = self._history
+        lost = await self._lost_replies()
+        if not lost:
+            return False
+        for _, effect in lost:
+            if await self._wait_if_running(effect):
+                return True
+        for known, effect in lost:
+            # Its error has reached an enclosing effect or a child, or none at all.
+            if known.outer or known.is_child or not (known.path and history.has_requested(known.id)):
+                await self._resolve(effect)
+                return True
+        paths = {path for known, _ in lost for path in (*enclosing_paths(known.path), known.path)}
+        await self._execution.request(ForgetCalls(tuple(sorted(paths))))
+        await has_happened(history, self._scope, lost[0][1])
+        raise AssertionError("internal error: a forgotten answer was delivered")
+
+    async def _lost_replies(self) -> list[tuple[KnownEffect, StartedEffect]]:
+        """Return the effects of the step and its failed children whose reply is lost."""
+        history = self._history
+        if self._execution.interceptor is not None:  # An evaluation performs no effect.
+            return []
+        return [
+            (known, effect)
+            for known in list(history.known.values())
+            if known.is_own and (not known.is_over or (known.is_child and known.has_failed))
+            for effect in await self._catalog.effects_of(known)
+            if effect.action.status == "unknown" and effect.record.kind == "effect"
+            if _has_lost_reply(effect.record, is_covered=history.is_covered(known))
+        ]
+
     def _counterpart(self, effects: Sequence[StartedEffect]) -> StartedEffect | None:
         """Return the effect that is closest to the call, unless a human has compared one."""
         call = self._call
@@ -414,17 +455,27 @@ class Accounting:
             await catalog.effects_of(known)
             catalog.unfinished.pop(known.id, None)
 
+    async def _wait_if_running(self, effect: StartedEffect) -> bool:
+        """Wait briefly and return True if an effect is in flight, or has a newer record."""
+        ref = effect.ref
+        if ref.lineage != self._catalog.lineage:
+            return False
+        status = await self._execution.find_effect(FindEffect(ref.key))
+        if not status.is_running and status.position == ref.position:
+            return False
+        # Only the step's timeout limits an effect that the step has left running.
+        is_ours = self._call is None and ref.key in self._history.started
+        await self._execution.wait_for_others(self._scope, POLL_S, is_ours=is_ours)
+        await self._history.refresh()
+        return True
+
     async def _resolve(self, effect: StartedEffect) -> None:
         """Wait for the outcome of an effect in flight, or else ask whether it has happened."""
         execution = self._execution
         ref = effect.ref
         details = effect.record.details
-        if ref.lineage == self._catalog.lineage:
-            status = await execution.find_effect(FindEffect(ref.key))
-            if status.is_running or status.position != ref.position:
-                await execution.wait_for_others(self._scope, POLL_S, is_ours=False)
-                await self._history.refresh()
-                return
+        if await self._wait_if_running(effect):
+            return
         is_performed = await has_happened(self._history, self._scope, effect)
         if details is not None and details.entities and execution.interceptor is None:
             release = LeaseRequest(
@@ -436,6 +487,14 @@ class Accounting:
         answer = EffectAnswer("happened" if is_performed else "absent", ref, content=content)
         decision = as_decision(answer, ctx.run_id, 0, ctx.step_name, time.time())
         await self._history.refresh(decisions=(decision,))
+
+
+def _has_lost_reply(record: CallRecorded, *, is_covered: bool) -> bool:
+    """Return True if an effect with an unknown outcome has received no answer from its service."""
+    if record.error is None:  # It was cut off, together with any effect around it.
+        return not is_covered
+    data = record.output.data if record.output else None
+    return data is not None and has_lost_reply(data)
 
 
 async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffect) -> bool:

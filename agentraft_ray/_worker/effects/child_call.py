@@ -230,6 +230,7 @@ class ChildCall(StepCall):
             except AgentRaftError as error:
                 outcome = self.failed(error)
             end = self.event("ended" if outcome.error is None else "void", outcome)
+            self._history.has_failed_child |= outcome.error is not None
             if exhausted is None:
                 await self._deliver(end)
             else:  # The error is not delivered, so a replay continues the child.

@@ -29,7 +29,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
 )
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.outages import Outage, is_reply_lost
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
 from agentraft_ray._worker.effects.accounting import Accounting, NewCall, has_happened
@@ -560,13 +560,18 @@ class EffectCall(StepCall):
         may_repeat = self._may_resume or self._is_not_performed(error)
         return super().outage_in(error) if may_repeat and not self._is_declined(error) else None
 
+    def is_lost(self, error: Exception) -> bool:
+        """Return True if an error means that the reply was lost."""
+        return is_reply_lost(error) and not self._is_not_performed(error)
+
     def _stage_after(self, error: Exception | None, *, is_resumed: bool) -> CallStage:
         """Return the stage that records the end of the function."""
         if error is None:
             return "ended"
         if self._is_not_performed(error) and not is_resumed:
             return "void"
-        return "ended" if super().outage_in(error) is None else "interrupted"
+        is_outage = self.is_lost(error) or super().outage_in(error) is not None
+        return "interrupted" if is_outage else "ended"
 
     def encode(self, output: Any, source: Source = "new") -> bytes:
         """Encode the result, or raise EffectResultLost so that the effect does not run again."""

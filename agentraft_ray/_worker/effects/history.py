@@ -60,6 +60,7 @@ class EffectHistory:
         suspects: The known effects and child runs that a new call may repeat in other words.
         follows_dropped: Whether this is a child run whose ancestors may have given up effects.
         has_stopped: Whether this execution has cancelled a child run that has effects.
+        has_failed_child: Whether a child run of this execution has failed.
         open_children: The task of each call of a child run in progress.
         stops: The stops of cancelled child runs in progress.
         is_stale: Whether `known` lacks an effect of this execution that a question may need.
@@ -77,7 +78,7 @@ class EffectHistory:
         self._shown: set[bytes] = set()
         self.catalog = EffectCatalog(execution, replay.decided)
         self.follows_dropped = replay.follows_dropped
-        self.is_stale = self.has_stopped = False
+        self.is_stale = self.has_stopped = self.has_failed_child = False
         self.open_children: dict[Scope, asyncio.Task[Any] | None] = {}
         self.stops: set[asyncio.Future[None]] = set()
         self._ledger: LedgerView | None = None
@@ -338,7 +339,8 @@ class EffectHistory:
             if view.may_lack_effects:
                 await self.ledger()
         await execution.sleep(0)  # Let the callbacks of `note_replay` run.
-        if self.is_stale or any(effect.is_due for effect in self.unrequested(b"")):
+        is_due = any(effect.is_due for effect in self.unrequested(b""))
+        if self.is_stale or is_due or self.may_lack_replies:
             await self.refresh()
 
     async def drop_unrequested(self) -> None:
@@ -399,6 +401,12 @@ class EffectHistory:
         return self._children[effect.id]
 
     # --- unknown outcomes ---
+
+    @property
+    def may_lack_replies(self) -> bool:
+        """Whether an effect of the step has no result yet, or a child run has failed."""
+        is_open = any(it.is_own and not (it.is_over or it.is_child) for it in self.known.values())
+        return is_open or self.has_failed_child or not self.started <= self._succeeded
 
     def unknown_inside(self, outer: bytes) -> list[KnownEffect]:
         """Return the effects inside an effect that have no result and are not running."""

@@ -65,7 +65,13 @@ def _is_write(method: object) -> bool:
     return bool(_current_observers()) and str(method).upper() not in _SAFE_METHODS
 
 
-def _count(change: int) -> None:
+def unobserved() -> AbstractContextManager[None]:
+    """Do not count the requests of a block, whose caller uses `count_writes` instead."""
+    return assigned(_observers, ())
+
+
+def count_writes(change: int) -> None:
+    """Add to the number of write requests of the effects in progress."""
     with _lock:
         for observer in _current_observers():
             observer.count += change
@@ -74,18 +80,18 @@ def _count(change: int) -> None:
 @contextmanager
 def _sending() -> Iterator[None]:
     """Count a write request, unless the block fails to connect."""
-    _count(1)
+    count_writes(1)
     try:
         yield
     except Exception as error:
         if (outage := outage_of(error)) is not None and outage.is_harmless:
-            _count(-1)
+            count_writes(-1)
         raise
 
 
 def _answered(status: int) -> None:
     if is_refusal(status) or status in _METHOD_PRESERVING_REDIRECTS:
-        _count(-1)
+        count_writes(-1)
 
 
 def _httpx_request(send: _Method) -> _Method:
@@ -145,7 +151,7 @@ def _aiohttp_start(receive: _Method) -> _Method:
     async def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
         if not _is_write(self.method):
             return await receive(self, *args, **kwargs)
-        _count(1)
+        count_writes(1)
         result = await receive(self, *args, **kwargs)
         _answered(self.status)
         return result

@@ -31,7 +31,13 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.validation import Source
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.execution import Backoff, Execution, Pause
-from agentraft_ray._worker.journal.failures import decode_failure, encode_failure, inner_paths_of
+from agentraft_ray._worker.journal.failures import (
+    Disconnected,
+    decode_failure,
+    encode_failure,
+    explicit_causes,
+    inner_paths_of,
+)
 from agentraft_ray._worker.journal.recording import (
     ToolReport,
     TraceSpec,
@@ -330,22 +336,24 @@ class StepCall:
                 f"{name!r} failed: {described(error)}",
                 {"call": name, "kind": type(error).__name__},
             )
-        return CallOutcome(
-            encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)),
-            info,
-            outage,
-            error,
-        )
+        inner_paths = self.execution.inner_causes_of(error, self.scope.path)
+        data = encode_failure(error, outage, inner_paths, is_lost=self.is_lost(error))
+        return CallOutcome(data, info, outage, error)
+
+    def is_lost(self, error: Exception) -> bool:
+        """Return True if this call is an effect, and `error` means that its reply was lost."""
+        return False
 
     async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
         """Wait on the host's event loop until the function may run again after an outage.
 
         If its inner calls overlapped or were cancelled, only a replay of the whole step can repeat
-        the function exactly. The step is then suspended instead.
+        the function exactly. The step is then suspended instead, as it is for a new session.
         """
         assert outcome.cause is not None
         assert outcome.outage is not None
-        in_place = backoff if self.scope.is_sequential else None
+        has_session = not any(isinstance(it, Disconnected) for it in explicit_causes(outcome.cause))
+        in_place = backoff if self.scope.is_sequential and has_session else None
         await self.execution.wait_out(
             self.scope, self.public_name, outcome.cause, outcome.outage, in_place
         )

@@ -927,10 +927,14 @@ class Execution:
 
     def reject(self, error: Exception) -> NoReturn:
         """Raise `error`, and end the attempt with it even if the caller catches it. Thread-safe."""
+        self.abort_soon(error)
+        raise error from None
+
+    def abort_soon(self, error: Exception) -> None:
+        """End the attempt with `error`, even if the step returns first. Thread-safe."""
         self.is_interrupted |= not self.is_closed
         if not self.host.loop.is_closed():
             self.host.loop.call_soon_threadsafe(self.abort, error)
-        raise error from None
 
     async def abort_with(self, error: BaseException) -> NoReturn:
         """End the attempt with `error`, and block the caller until the host has stopped it."""

@@ -29,11 +29,13 @@ from agentraft_ray.errors import (
 )
 
 __all__ = [
+    "Disconnected",
     "cause_ids",
     "culprit_in",
     "decode_failure",
     "encode_failure",
     "explicit_causes",
+    "has_lost_reply",
     "inner_paths_of",
     "is_final",
 ]
@@ -43,6 +45,13 @@ T = TypeVar("T")
 _MAX_DEPTH = 8
 _MAX_ATTRIBUTE_BYTES = 64 * 1024
 _SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datetime, timedelta)
+
+
+class Disconnected(Exception):
+    """The end of a session that only a new execution of the step opens again.
+
+    Its cause shows whether the request was sent.
+    """
 
 
 def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[BaseException]:
@@ -92,20 +101,32 @@ def culprit_in(error: BaseException) -> str:
 
 
 def encode_failure(
-    error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
+    error: BaseException,
+    outage: Outage | None,
+    inner_paths: Sequence[bytes] = (),
+    *,
+    is_lost: bool = False,
 ) -> bytes:
     """Encode an exception, its outage, and the paths of the inner calls that caused it.
 
-    The encoding has the exception's class, text, plain attributes and causes.
+    The encoding has the exception's class, text, plain attributes and causes. `is_lost` marks the
+    error of an effect whose reply was lost, which a rebuilt exception would no longer show.
     """
+    lost = {"lost": True} if is_lost else {}
     inner = {"inner": list(inner_paths)} if inner_paths else {}
     return encode_output(
         {
             "error": _describe(error, _MAX_DEPTH),
             "outage": outage and msgspec.to_builtins(outage),
             **inner,
+            **lost,
         }
     )
+
+
+def has_lost_reply(data: bytes) -> bool:
+    """Return the `is_lost` that was passed to `encode_failure`."""
+    return "lost" in decode_output(data)
 
 
 def inner_paths_of(data: bytes) -> tuple[bytes, ...]:

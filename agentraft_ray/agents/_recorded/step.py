@@ -14,7 +14,9 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.output_type import annotated_part
 from agentraft_ray._worker.journal.scopes import agent_step
+from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.agents._hosted_tools import read_only_names
+from agentraft_ray.agents._mcp import ending_on_mcp_outage
 from agentraft_ray.agents._recorded.recorder import StepRecorder
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Step, StepContext
@@ -76,7 +78,11 @@ def _is_recording() -> bool:
 @contextmanager
 def _recording(ctx: StepContext, recorder: StepRecorder) -> Iterator[None]:
     try:
-        with assigned(agent_step, ctx), assigned(current_recorder, recorder):
+        with (
+            assigned(agent_step, ctx),
+            assigned(current_recorder, recorder),
+            ending_on_mcp_outage(journal_of(ctx)),
+        ):
             yield
     except Exception as error:
         recorder.fail(error)

@@ -144,7 +144,7 @@ class Services:
         if is_ambiguous:
             error = world.rng.choice((ConnectionResetError, ConnectionRefusedError, Declined))
             if error is ConnectionRefusedError:  # by a second service, after a write to the first
-                write_requests._count(1)
+                write_requests.count_writes(1)
             raise error(token)
         if is_declined:
             raise EffectNotPerformed(token)

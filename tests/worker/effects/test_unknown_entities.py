@@ -43,9 +43,11 @@ async def test_only_the_same_entity_needs_an_answer(
         await asyncio.gather(first, call(order, 6))
         return "done"
 
-    answers = (["yes"] if route == "replayed" else []) + (
-        ["yes", "continue"] if order == "a" else []
-    )
+    answers = ["yes"] if route == "replayed" else []
+    if order == "a":
+        answers += ["yes", "continue"]
+    elif error is TimeoutError:  # The other entity has not waited, but the commit does.
+        answers += ["yes", "R-1"]
     result = await run_with_answers(coordinator_for(step), *answers)
     assert (result.output, service.calls) == ("done", ["a", order])
 

@@ -1,0 +1,224 @@
+"""The hook in the MCP SDK that gives a failed request the cause that an HTTP client would report.
+
+The SDK replaces an HTTP status with a generic error, and ends a whole session after one network
+error. Agent frameworks then pass that error to their model as text. The hook sets the cause of the
+SDK's error, so that the ordinary rules for outages and effects apply, and reports the failure to
+`on_mcp_failure`. Outside a step, each wrapper only calls the original method.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import sys
+import weakref
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from types import ModuleType
+from typing import Any
+
+from agentraft_ray._util.import_hooks import after_import
+from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.running_step import assigned, running_step
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray._worker.effects.write_requests import count_writes, is_refusal, unobserved
+from agentraft_ray._worker.journal.failures import Disconnected
+
+__all__ = [
+    "before_mcp_call",
+    "install_mcp_hook",
+    "is_session_usable",
+    "on_mcp_failure",
+    "unsent_failure",
+]
+
+on_mcp_failure: ContextVar[Callable[[Exception], None] | None] = ContextVar(
+    "agentraft_on_mcp_failure", default=None
+)
+"""Receives the cause of each failed request, in the context of its caller."""
+
+before_mcp_call: ContextVar[Callable[[], None] | None] = ContextVar(
+    "agentraft_before_mcp_call", default=None
+)
+"""Runs before each call of a tool, and may raise an exception to prevent the call."""
+
+# The SDK's codes of JSON-RPC errors.
+_CONNECTION_CLOSED = -32000
+_REQUEST_TIMEOUT = -32001
+_SESSION_HEADER = "mcp-session-id"
+_ACCEPTED_TYPES = "application/json, text/event-stream"
+
+# The SDK sends each message in the context of its sender.
+_current_request: ContextVar[_Request | None] = ContextVar("agentraft_mcp_request", default=None)
+_lost_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+@functools.cache
+def install_mcp_hook() -> None:
+    """Wrap the SDK's client now or when it is imported, once per process."""
+    after_import({"mcp.client.session": _hook_session})
+
+
+def is_session_usable(session: Any) -> bool:
+    """Return True unless a `ClientSession` is closed, or its server has forgotten it."""
+    return not (_is_closed(session) or session in _lost_sessions)
+
+
+def unsent_failure() -> Disconnected:
+    """Return the failure of a request whose session had ended before the request was sent."""
+    return _disconnected(ConnectionRefusedError("the session with the MCP server has ended"))
+
+
+def _disconnected(cause: Exception) -> Disconnected:
+    error = Disconnected(f"the MCP server is unavailable: {str(cause) or type(cause).__name__}")
+    error.__cause__ = cause
+    return error
+
+
+def _is_closed(session: Any) -> bool:
+    # No public attribute has this state.
+    return bool(getattr(getattr(session, "_dispatcher", None), "_closed", False))
+
+
+class _Request:
+    """One request of a session, with the outcome of its HTTP request if it has one."""
+
+    def __init__(self, session: Any, method: str) -> None:
+        self.response: Any = None
+        self.network_error: Exception | None = None
+        self._session = session
+        self._method = method
+        self._was_closed = _is_closed(session)
+
+    async def run(self, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Send the request, and count it as a write if it may have run a tool."""
+        is_call = self._method == "tools/call"
+        if is_call and (check := before_mcp_call.get()):
+            check()
+        count_writes(int(is_call))
+        try:
+            with assigned(_current_request, self):
+                return await send()
+        except (Exception, asyncio.CancelledError) as error:
+            failure = self._explain(error)
+            if failure is not None:
+                if is_call and self._was_refused(failure):
+                    count_writes(-1)
+                self._report(error, failure)
+            raise
+
+    def _report(self, error: BaseException, failure: Exception) -> None:
+        if isinstance(failure, Disconnected):
+            _lost_sessions.add(self._session)
+        # After other failures of this probe, the SDK tries the older handshake.
+        if self._method == "server/discover" and self.network_error is None:
+            return
+        if isinstance(error, Exception):
+            error.__cause__ = failure
+        if notify := on_mcp_failure.get():
+            notify(failure)
+
+    def _was_refused(self, failure: Exception) -> bool:
+        if self.response is not None:
+            return is_refusal(self.response.status_code)
+        outage = outage_of(failure)
+        return outage is not None and outage.is_harmless
+
+    def _explain(self, error: BaseException) -> Exception | None:
+        """Return the cause of an error, or None if it is the server's answer or a cancellation."""
+        if self._was_closed:
+            return unsent_failure()
+        if self.network_error is not None:
+            return _disconnected(self.network_error)
+        if self.response is not None and self.response.is_error:
+            return self._explain_status()
+        code = getattr(error, "code", None)
+        if code == _REQUEST_TIMEOUT:
+            return TimeoutError(f"the MCP server did not answer {self._method} in time")
+        # A network error of one request cancels the other requests of its session.
+        is_cut_off = isinstance(error, asyncio.CancelledError) and not is_session_usable(
+            self._session
+        )
+        if is_cut_off or (code == _CONNECTION_CLOSED and self._is_local(error)):
+            return _disconnected(ConnectionResetError("the connection closed before the reply"))
+        return None
+
+    def _explain_status(self) -> Exception:
+        response = self.response
+        status = response.status_code
+        if status == 404 and _SESSION_HEADER in response.request.headers:
+            return unsent_failure()  # The server has restarted.
+        error: Exception = sys.modules["httpx2"].HTTPStatusError(
+            f"the MCP server answered {self._method} with HTTP {status}",
+            request=response.request,
+            response=response,
+        )
+        return error
+
+    def _is_local(self, error: BaseException) -> bool:
+        """Return True if the SDK has raised an error, because servers use the same code."""
+        closed = getattr(sys.modules["mcp.shared.exceptions"], "ConnectionClosedError", None)
+        if closed is not None:  # since mcp 2.4
+            return isinstance(error, closed)
+        headers = {} if self.response is None else self.response.headers
+        is_streamed = headers.get("content-type", "").startswith("text/event-stream")
+        return is_streamed or _is_closed(self._session)
+
+
+def _hook_session(module: ModuleType) -> None:
+    session = module.ClientSession
+    if not hasattr(session, "send_discover"):
+        warn_once("The rules for outages and lost replies of MCP tools need %s.", "mcp 2 or newer")
+        return
+    send_request = session.send_request
+    send_discover = session.send_discover
+
+    @functools.wraps(send_request)
+    async def observed_request(self: Any, request: Any, *args: Any, **options: Any) -> Any:
+        send = functools.partial(send_request, self, request, *args, **options)
+        return await _observe(self, request.method, send)
+
+    @functools.wraps(send_discover)
+    async def observed_discover(self: Any, *args: Any, **options: Any) -> Any:
+        send = functools.partial(send_discover, self, *args, **options)
+        return await _observe(self, "server/discover", send)
+
+    session.send_request = observed_request
+    session.send_discover = observed_discover
+    after_import({"httpx2": _hook_http})
+
+
+async def _observe(session: Any, method: str, send: Callable[[], Awaitable[Any]]) -> Any:
+    if running_step.get() is None:
+        return await send()
+    return await _Request(session, method).run(send)
+
+
+def _hook_http(httpx: ModuleType) -> None:
+    send = httpx.AsyncClient.send
+
+    @functools.wraps(send)
+    async def observed_send(client: Any, request: Any, *args: Any, **options: Any) -> Any:
+        if running_step.get() is None or request.headers.get("accept") != _ACCEPTED_TYPES:
+            return await send(client, request, *args, **options)
+        current = _current_request.get()
+        if current is None and not any(name.startswith("mcp-") for name in request.headers):
+            return await send(client, request, *args, **options)
+        # A handshake or a list of tools is a POST too, but changes nothing.
+        with unobserved():
+            if current is None or request.method != "POST" or _is_notification(request):
+                return await send(client, request, *args, **options)
+            try:
+                current.response = await send(client, request, *args, **options)
+            except httpx.TransportError as error:
+                current.network_error = error
+                raise
+            return current.response
+
+    httpx.AsyncClient.send = observed_send
+
+
+def _is_notification(request: Any) -> bool:
+    """Return True for a message without an id, such as the cancellation after a timeout."""
+    return "id" not in json.loads(request.content)
