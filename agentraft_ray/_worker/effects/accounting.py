@@ -394,7 +394,13 @@ class Accounting:
             if known.outer or known.is_child or not (known.path and history.has_requested(known.id)):
                 await self._resolve(effect)
                 return True
-        paths = {path for known, _ in lost for path in (*enclosing_paths(known.path), known.path)}
+        outermost_paths = tuple(known.path for known, _ in lost)
+        paths = {
+            path
+            for known in history.known.values()
+            if not known.is_over and known.path.startswith(outermost_paths)
+            for path in (*enclosing_paths(known.path), known.path)
+        }
         await self._execution.request(ForgetCalls(tuple(sorted(paths))))
         await has_happened(history, self._scope, lost[0][1])
         raise AssertionError("internal error: a forgotten answer was delivered")

@@ -16,6 +16,7 @@ from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
+    CallsForgotten,
     Record,
     RolledBack,
     RunReopened,
@@ -47,6 +48,7 @@ class Trace:
     overtaken: dict[Key, Key] = field(default_factory=dict)
     replayed_up_to: int = -1
     may_time_out: bool = False
+    has_returned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,7 @@ class History:
         self.stopped_children: set[str] = set()
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
+        self.lost: set[str] = set()  # the effects whose reply is lost, until they are settled
         self._fail = fail
         self._durable = durable
         self._ticks = count()
@@ -245,6 +248,8 @@ class History:
 
     def take(self, record: Record) -> None:
         """Apply the rule for the way in which an attempt has ended."""
+        if isinstance(record, AttemptFailed):
+            self.trace.has_returned = False
         match record:
             case CallRecorded(kind="effect", stage="ended"):
                 name = record.name.split()[0]
@@ -257,6 +262,10 @@ class History:
             case StepCommitted() if self._output is not None:
                 due = self._performed | (self._earlier_effects - self._shown)
                 self._check_effects("the step commits", due, self.waived + self.omitted)
+                if self.lost:
+                    self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
+            case CallsForgotten() if self.trace.has_returned:  # The output rests on a lost reply.
+                self._rewind()
             case CallRecorded(kind="run", stage="interrupted"):
                 self.stopped_children.add(record.name)
             case CallRecorded(stage="shown"):

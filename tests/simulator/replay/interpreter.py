@@ -85,6 +85,7 @@ class Interpreter:
             self.history.returned(seen)
             if self.world.chance("step_error"):
                 raise ValueError("the step broke")
+            self.trace.has_returned = True
         return seen
 
     # --- control flow ---

@@ -272,6 +272,7 @@ BUGS: dict[str, Bug] = {
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((Accounting, "is_needed", lambda _: _nothing)),
     "omitted_effect_unnoticed": planted((Accounting, "finish", lambda _: _nothing)),
+    "lost_reply_is_committed": planted((Accounting, "_ask_about_lost_reply", lambda _: _nothing)),
     "ambiguous_failure_repeats_the_effect": planted((effects, "was_refused", always(True))),
     "refusal_hides_an_earlier_write": planted(
         (effects.EffectCall, "_may_have_written", lambda _: False)

@@ -121,6 +121,7 @@ class Services:
         effect = self._effects[run, name] = _Effect(
             step.process, world.clock.now, idempotency_key, has_happened
         )
+        step.history.lost.discard(name)
         world.note("effect", run, name)
         world.seen["keyed effect repeated"] += has_happened
         try:
@@ -145,6 +146,8 @@ class Services:
             error = world.rng.choice((ConnectionResetError, ConnectionRefusedError, Declined))
             if error is ConnectionRefusedError:  # by a second service, after a write to the first
                 write_requests.count_writes(1)
+            if error is ConnectionResetError and step.is_live:
+                step.history.lost.add(name)
             raise error(token)
         if is_declined:
             raise EffectNotPerformed(token)
@@ -154,6 +157,7 @@ class Services:
         """Return a human's truthful answer to a question."""
         if found := _UNKNOWN_OUTCOME.match(text):
             effect = self._effects.get((run, found[1]))
+            self.world.history(run).lost.discard(found[1])
             return "yes" if effect is not None and effect.has_happened else "no"
         if _CHANGED_EFFECTS in text:
             return "continue"

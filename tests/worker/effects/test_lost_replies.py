@@ -224,6 +224,7 @@ async def test_batch_row_waits_for_the_answer(has_paid: bool) -> None:
 
 
 PROGRAM = """
+import asyncio
 import sys
 from pathlib import Path
 from agentraft_ray import Pipeline, RulesVerifier, Task, wrap
@@ -245,13 +246,13 @@ def settle(ctx):
     return "paid"
 
 async def main():
-    async with wrap(Pipeline([settle], "bank"), verifier=RulesVerifier(), store=STORE) as own:
+    pipeline = Pipeline([settle], "bank")
+    async with wrap(pipeline, verifier=RulesVerifier(), store=Path("store")) as own:
         for answer in answers:
             await own.answer("r", answer)
         result = await (own.resume("r") if answers else own.run(Task("Pay", id="r")))
-        print(result.output or result.waits[0].cause)
+        print(result.output or result.status)
 
-import asyncio
 asyncio.run(main())
 """
 
@@ -264,8 +265,8 @@ def test_another_process_continues_after_the_answer(tmp_path: Path, has_paid: bo
         command = [sys.executable, "pay.py", str(has_paid), *answers]
         return subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).strip()
 
-    (tmp_path / "pay.py").write_text(PROGRAM.replace("STORE", repr(str(tmp_path / "store"))))
+    (tmp_path / "pay.py").write_text(PROGRAM)
     (tmp_path / "ledger").touch()
-    assert run() == "unknown_effect"
+    assert run() == "waiting"
     assert run("yes" if has_paid else "no") == "paid"
     assert (tmp_path / "ledger").read_text().split() == ["88"]

@@ -1,0 +1,286 @@
+"""An MCP tool behaves like a Python tool that makes the same request, in every adapter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from mcp import MCPError
+from mcp.server.mcpserver.exceptions import ToolError
+
+from agentraft_ray import Guard, RunResult, Step, Task, wrap
+from agentraft_ray.testing.model_server import ModelServer, Reply
+from tests.agents.drivers import FRAMEWORKS
+from tests.agents.mcp_agents import connected, make_step, openai_server, stdio_server
+from tests.mcp_service import McpService, expiring_requests, short_outage_pauses
+from tests.worker.helpers import coordinator_for, run_with_answers
+
+BALANCE = ("balance", {})
+PAY = ("pay", {"amount": 5})
+
+each_adapter = pytest.mark.parametrize("framework", FRAMEWORKS)
+each_framework = pytest.mark.parametrize("framework", [*FRAMEWORKS, "recorded"])
+
+
+class Bank:
+    """A bank on an MCP server, and a model that makes the calls of `turns` and reports the results.
+
+    Attributes:
+        faults: The faults of the next requests, by tool or method. A status refuses the request,
+            and the other faults occur after the tool has run.
+        told: The results of tools that the model has received.
+    """
+
+    def __init__(self, expire: Callable[[], None], *, has_sessions: bool) -> None:
+        tools = {"balance": self.balance, "pay": self.pay}
+        self.service = McpService(tools, self.gate, has_sessions=has_sessions)
+        self.model = ModelServer(self.reply)
+        self.turns: list[list[Any]] = []
+        self.faults: dict[str, list[Any]] = {}
+        self.payments: list[int] = []
+        self.told: list[str] = []
+        self.before_reply: Callable[[], object] = lambda: None
+        self._expire = expire
+
+    async def gate(self, method: str, parameters: dict[str, Any]) -> int | None:
+        faults = self.faults.get(parameters.get("name", method), [])
+        return faults.pop(0) if faults and isinstance(faults[0], int) else None
+
+    async def balance(self) -> str:
+        await self._fail("balance")
+        return "100 euros"
+
+    async def pay(self, amount: int) -> str:
+        self.payments.append(amount)
+        await self._fail("pay")
+        return "settled"
+
+    async def _fail(self, tool: str) -> None:
+        fault = (self.faults.get(tool) or [None]).pop(0)
+        if isinstance(fault, Exception):
+            raise fault
+        if callable(fault):
+            await fault()
+        elif fault == "timeout":
+            self._expire()
+            await asyncio.Event().wait()
+        elif fault == "restart":
+            await asyncio.shield(self.service.restart())
+
+    def reply(self, request: Any) -> Reply:
+        messages = request.body["messages"]
+        results = [str(item["content"]) for item in messages if item["role"] == "tool"]
+        self.told += results
+        self.before_reply()
+        turn = sum("tool_calls" in item for item in messages)
+        if turn < len(self.turns):
+            return Reply(tools=tuple(self.turns[turn]))
+        known = {"100 euros": "100 euros", "settled": "paid", "carried out": "paid"}
+        found = (next((known[key] for key in known if key in it), "error") for it in results)
+        return Reply(text=", ".join(found))
+
+    async def step(self, framework: str, *turns: list[Any], server: Any = None, **options: Any):
+        self.turns = list(turns)
+        options = options or {"effects": ["pay"]}
+        url = self.model.base_url("openai")
+        return await make_step(framework, url, server or self.service.url, **options)
+
+
+async def run(step: Any, *answers: str, max_errors: int = 0) -> RunResult:
+    coordinator = coordinator_for(Step("agent", step, max_errors=max_errors))
+    return await run_with_answers(coordinator, *answers)
+
+
+@contextlib.asynccontextmanager
+async def open_bank(*, has_sessions: bool = False) -> AsyncIterator[Bank]:
+    with expiring_requests() as expire:
+        bank = Bank(expire, has_sessions=has_sessions)
+        async with bank.service, bank.model:
+            yield bank
+
+
+@pytest.fixture(autouse=True)
+def short_pauses() -> Iterator[None]:
+    with short_outage_pauses():
+        yield
+
+
+@pytest.fixture
+async def bank() -> AsyncIterator[Bank]:
+    async with open_bank() as bank:
+        yield bank
+
+
+@each_framework
+async def test_refused_requests_wait_without_a_retry(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [BALANCE], [PAY])
+    bank.faults = {"balance": [503, 429], "pay": [429]}
+    if framework != "langgraph":  # Its tools are listed before the run.
+        bank.faults["tools/list"] = [503]
+    result = await run(step)
+    assert (result.output, bank.payments) == ("100 euros, paid", [5])
+    assert not any(bank.faults.values())
+    assert len(bank.model.requests) == 3
+
+
+@each_framework
+async def test_model_never_sees_the_lost_reply_of_a_read(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [BALANCE])
+    bank.faults = {"balance": ["timeout", "restart", 502]}
+    result = await run(step, max_errors=3)
+    assert (result.output, len(bank.told)) == ("100 euros", 1)
+
+
+@each_framework
+@pytest.mark.parametrize(("fault", "answer"), [("timeout", "yes"), ("restart", "yes"), (503, "no")])
+async def test_lost_reply_of_an_effect_asks_a_human(
+    bank: Bank, framework: str, fault: Any, answer: str
+) -> None:
+    step = await bank.step(framework, [PAY], [BALANCE])
+    bank.faults = {"pay": [fault]}
+    # A network error cancels the code around a plain client, which costs a retry.
+    result = await run(step, answer, max_errors=int(framework == "recorded"))
+    assert (result.output, bank.payments) == ("paid, 100 euros", [5])
+
+
+@each_adapter
+async def test_reworded_call_after_a_timeout_asks_a_human(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [PAY], [("pay", {"amount": 6})])
+    bank.faults = {"pay": ["timeout"]}
+    result = await run(step, "yes", "same")
+    assert (result.output, bank.payments) == ("error, paid", [5])
+
+
+@each_framework
+@pytest.mark.parametrize("call", [BALANCE, PAY], ids=["read", "effect"])
+async def test_call_waits_for_a_stopped_server(bank: Bank, framework: str, call: Any) -> None:
+    step = await bank.step(framework, [call])
+    loop, waiting = asyncio.get_running_loop(), asyncio.Event()
+
+    def stop_once() -> None:
+        bank.before_reply = lambda: None
+        bank.service.stop()
+
+    def note(event: Any) -> None:
+        if event.kind == "step_waiting":
+            loop.call_soon_threadsafe(waiting.set)
+
+    async def start_later() -> None:
+        await waiting.wait()
+        await bank.service.start()
+
+    bank.before_reply = stop_once
+    starting = asyncio.create_task(start_later())
+    coordinator = coordinator_for(Step("agent", step, max_errors=0), on_event=note)
+    result = await run_with_answers(coordinator)
+    starting.cancel()
+    assert result.output == ("paid" if call is PAY else "100 euros"), result.error
+    assert (bank.payments, len(bank.told)) == ([5] * (call is PAY), 1)
+
+
+@pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai"])
+@pytest.mark.parametrize("has_sessions", [False, True])
+async def test_connection_of_the_user_is_replaced_once_it_has_ended(
+    framework: str, has_sessions: bool
+) -> None:
+    async with (
+        open_bank(has_sessions=has_sessions) as bank,
+        connected(framework, bank.service.url) as client,
+    ):
+        step = await bank.step(framework, [BALANCE], [PAY], server=client)
+        bank.faults = {"initialize": [400], "server/discover": [400]}
+        assert (await run(step)).output == "100 euros, paid"  # It has not connected again.
+        bank.faults = {} if has_sessions else {"balance": ["restart"]}
+        await bank.service.restart()
+        assert (await run(step, max_errors=int(not has_sessions))).output == "100 euros, paid"
+        assert bank.payments == [5, 5]
+
+
+@each_adapter
+async def test_effect_in_flight_outlives_its_attempt(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [PAY])
+    contexts, has_failed = [], asyncio.Event()
+
+    async def agent(ctx: Any) -> Any:
+        contexts.append(ctx)
+        return await step(ctx)
+
+    async def time_out() -> None:
+        contexts[0].host.expire()
+        await has_failed.wait()
+
+    bank.faults = {"pay": [time_out]}
+    coordinator = coordinator_for(
+        Step("agent", agent), on_event=lambda it: "fail" in it.kind and has_failed.set()
+    )
+    result = await run_with_answers(coordinator)
+    assert (result.output, bank.payments) == ("paid", [5])
+
+
+@each_framework
+@pytest.mark.parametrize(
+    "error", [ToolError("closed"), MCPError(-32000, "closed")], ids=["result", "protocol"]
+)
+async def test_error_of_the_tool_goes_to_the_model(
+    bank: Bank, framework: str, error: Exception
+) -> None:
+    step = await bank.step(framework, [BALANCE])
+    bank.faults = {"balance": [error]}
+    assert (await run(step)).output == "error"
+    assert "closed" in bank.told[0]
+
+
+@each_adapter
+async def test_error_of_an_effect_is_unknown_and_asks_nobody(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [PAY])
+    bank.faults = {"pay": [ToolError("closed")]}
+    result = await run(step)
+    assert (result.output, result.effects[0].status) == ("error", "unknown")
+
+
+@each_adapter
+async def test_rule_checks_the_call(bank: Bank, framework: str) -> None:
+    guard = Guard(effects=["pay"])
+
+    @guard.before("pay")
+    def small(amount: int) -> bool:
+        """Pay at most 10."""
+        return amount <= 10
+
+    step = await bank.step(framework, [("pay", {"amount": 50})], [PAY], guard=guard)
+    assert ((await run(step)).output, bank.payments) == ("error, paid", [5])
+    assert "Pay at most 10" in bank.told[0]
+
+
+async def test_retries_of_the_framework_do_not_repeat_an_effect(bank: Bank) -> None:
+    server = openai_server(bank.service.url, max_retry_attempts=2, retry_backoff_seconds_base=0.0)
+    step = await bank.step("openai_agents", [PAY], server=server)
+    bank.faults = {"pay": ["timeout"]}
+    assert ((await run(step, "yes")).output, bank.payments) == ("paid", [5])
+
+
+@each_adapter
+async def test_concurrent_runs_survive_a_restart(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [BALANCE, BALANCE], [BALANCE])
+    bank.faults = {"balance": [None, "restart"]}
+    async with wrap(Step("agent", step), store="memory", verifier=accepts_all()) as coordinator:
+        results = await asyncio.gather(*(coordinator.run(Task("Look")) for _ in range(3)))
+    assert [it.output for it in results] == ["100 euros, 100 euros, 100 euros"] * 3
+
+
+def accepts_all() -> Any:
+    from agentraft_ray.testing import MockVerifier
+
+    return MockVerifier()
+
+
+@each_framework
+async def test_exit_of_a_stdio_server(bank: Bank, framework: str, tmp_path: Path) -> None:
+    step = await bank.step(framework, [PAY], [BALANCE], server=stdio_server(tmp_path))
+    result = await run(step, "yes", max_errors=1)
+    assert result.output == "paid, 100 euros"
+    assert (tmp_path / "pay").read_text().split() == ["call"]
