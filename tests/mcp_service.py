@@ -55,6 +55,8 @@ class McpService:
         self.stop()
         self._reserved.close()
         for server in self._stopped:
+            for connection in list(server.server_state.connections):
+                connection.transport.abort()  # It was accepted while the server stopped.
             for task in (tasks := list(server.server_state.tasks)):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -190,9 +190,7 @@ _MODEL_CLIENTS = (
 )
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
-_GATEWAY_STATUSES = frozenset(
-    {502, 503, 504}
-)  # The service may have acted behind a proxy.
+_GATEWAY_STATUSES = frozenset({502, 503, 504})  # The service may have acted behind a proxy.
 _PERMANENT_STATUSES = frozenset({501, 505, 511})  # Retrying never helps with these statuses.
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
 _RETRY_DELAY = re.compile(r"""retryDelay['"]: ?['"]([\d.]+s)""")  # in the body of Gemini's errors

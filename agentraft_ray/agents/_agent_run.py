@@ -92,6 +92,7 @@ class AgentToolCall:
         is_approved: Whether a human has approved the call, which makes it an effect.
         is_agent: Whether the tool only runs an agent whose own tools pass through the adapter.
         is_for_model: False if the application's own code receives the result.
+        is_mcp: Whether the tool is known to do nothing but call an MCP server.
     """
 
     name: str
@@ -103,6 +104,7 @@ class AgentToolCall:
     is_approved: bool = False
     is_agent: bool = False
     is_for_model: bool = True
+    is_mcp: bool = False
 
     @property
     def normalized(self) -> dict[str, Any]:
@@ -258,7 +260,9 @@ class AgentRun:
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
-        work = functools.partial(run_with_mcp_rules, self.journal, work, ToolFailed)
+        work = functools.partial(
+            run_with_mcp_rules, self.journal, work, ToolFailed, always_calls=call.is_mcp
+        )
         gate = self.journal.gate
         declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.

@@ -59,6 +59,7 @@ from agentraft_ray.agents._agent_run import (
     ToolPaused,
     running_agent,
 )
+from agentraft_ray.agents._mcp import suspend_for
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call
@@ -248,9 +249,7 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Wrap the agent's tools."""
-        leaves: list[AbstractToolset[Any]] = []
-        toolset.apply(leaves.append)
-        if any(map(_has_lost_session, leaves)):
+        if _contains_lost_session(toolset):
             toolset = toolset.visit_and_replace(_replace_lost_session)
         return _RecordedTools(toolset, self.run)
 
@@ -291,7 +290,9 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools of the next model request."""
-        self._check_sessions()
+        if _contains_lost_session(self.wrapped):
+            # An exception would be replaced by the error that the session raises as it closes.
+            await suspend_for(self.run.journal, unsent_failure())
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
         self.run.note_tools(tools)
         return tools
@@ -317,10 +318,15 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
                 setattr(ctx, method, functools.partial(self._reject_change, name, method))
 
         async def work() -> Any:
-            self._check_sessions()
+            if _contains_lost_session(self.wrapped):
+                raise unsent_failure()
             try:
                 return await self.wrapped.call_tool(name, tool_args, ctx, tool)
             except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
+                if _contains_lost_session(self.wrapped) and call.tool is None:
+                    raise ToolFailed(
+                        str(error)
+                    ) from unsent_failure()  # Another call has ended the session.
                 kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
                 # The tool has handled the cause, but the outcome of an effect depends on it.
                 is_effect = self.run.journal.scope.is_effect
@@ -343,15 +349,14 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             raise exceptions.CallDeferred(result.metadata, kind=result.kind)
         return result
 
-    def _check_sessions(self) -> None:
-        """Raise an outage if an MCP session has ended, so that the next execution opens another."""
-        leaves: list[AbstractToolset[Any]] = []
-        self.wrapped.apply(leaves.append)
-        if any(map(_has_lost_session, leaves)):
-            raise unsent_failure()
-
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")
+
+
+def _contains_lost_session(toolset: AbstractToolset[Any]) -> bool:
+    leaves: list[AbstractToolset[Any]] = []
+    toolset.apply(leaves.append)
+    return any(map(_has_lost_session, leaves))
 
 
 def _has_lost_session(toolset: Any) -> bool:

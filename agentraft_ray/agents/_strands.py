@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import json
 import weakref
@@ -34,7 +35,7 @@ from strands.types.agent import Limits
 from strands.types.exceptions import (
     ContextWindowOverflowException,
     EventLoopException,
-    MCPClientInitializationError,
+    ToolProviderException,
 )
 from strands.vended_interventions.hitl import HumanInTheLoop
 
@@ -211,7 +212,9 @@ class _Hooks:
     def close(self) -> None:
         """Release the agents' tool providers, such as MCP clients."""
         for agent in self._agents:
-            agent.cleanup()
+            # A broken session raises its error again, although the step has already handled it.
+            with contextlib.suppress(ToolProviderException):
+                agent.cleanup()
 
     async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
         """Ask a human about an interrupt, and return the content block that resumes it."""
@@ -348,7 +351,7 @@ class _Hooks:
         if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
-            elif isinstance(error, MCPClientInitializationError):  # Its session has ended.
+            elif _has_lost_session(context.tool):
                 error = unsent_failure()
             raise ToolFailed(text_of(result["content"]) or as_json(result["content"])) from error
         del result["toolUseId"]
@@ -381,6 +384,12 @@ def _check_agent(agent: Agent) -> None:
                 "run's log and again in each replay. Pass the history as messages=, and use "
                 "ordinary tools."
             )
+
+
+def _has_lost_session(tool: Any) -> bool:
+    """Return True for an MCP tool whose session has ended. No public method has this state."""
+    is_active = getattr(getattr(tool, "mcp_client", None), "_is_session_active", None)
+    return is_active is not None and not is_active()
 
 
 def _state_of(agent: Any) -> object:

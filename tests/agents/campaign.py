@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -17,6 +18,7 @@ from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 from tests.conformance.agents import (
     ConformanceReport,
     check_agent,
+    check_agent_on_mcp,
     generate_agents,
 )
 
@@ -28,6 +30,7 @@ def check_framework(
     only: Sequence[int],
     max_failures: int,
     timeout_s: float,
+    mcp: bool,
 ) -> bool:
     """Print the report for one framework, and return whether all agents passed."""
     if not only:
@@ -38,7 +41,13 @@ def check_framework(
     gc.set_threshold(10_000)
     started = time.process_time()
     for number in only or range(len(specs)):
-        report = asyncio.run(check_agent(driver, specs[number], timeout_s=timeout_s))
+        if mcp:
+            check = check_agent_on_mcp(
+                driver, replace(specs[number], seed=number), timeout_s=timeout_s
+            )
+        else:
+            check = check_agent(driver, specs[number], timeout_s=timeout_s)
+        report = asyncio.run(check)
         for spec, problem in report.failures:
             print(f"FAILED {framework} agent {number}: {problem}\n{spec!r}\n", flush=True)
         total += report
@@ -67,6 +76,7 @@ def check_framework(
 @click.option(
     "--timeout", "timeout_s", default=120.0, help="Seconds after which a run counts as hung."
 )
+@click.option("--mcp", is_flag=True, help="Compare Python tools with tools on an MCP server.")
 @click.help_option("-h", "--help")
 @click.pass_context
 def main(

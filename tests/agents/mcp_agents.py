@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import sys
+import warnings
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,8 @@ from mcp import Client, StdioServerParameters, stdio_client
 from mcp.server import MCPServer
 
 TIMEOUT_S = 60
+# No connection to the model outlives its request, so the clients need not be closed.
+_CLIENT = {"api_key": "key", "default_headers": {"connection": "close"}}
 
 
 def stdio_server(folder: Path) -> StdioServerParameters:
@@ -76,7 +79,8 @@ def strands_client(server: Any) -> Any:
 
 
 async def langchain_tools(server: Any) -> list[Any]:
-    from langchain.mcp import MCPAdapter
+    with warnings.catch_warnings(action="ignore"):  # The module is in beta.
+        from langchain.mcp import MCPAdapter
 
     return await MCPAdapter(_fastmcp_target(server)).list_tools()
 
@@ -100,13 +104,13 @@ async def make_step(framework: str, model: Any, server: Any, **options: Any) -> 
     """
     from openai import AsyncOpenAI
 
-    from agentraft_ray import agents
+    from agentraft_ray import agents, recorded
 
     is_client = not isinstance(server, str | StdioServerParameters)
     if framework == "openai_agents":
         from agents import Agent, OpenAIChatCompletionsModel
 
-        chat = OpenAIChatCompletionsModel("any", AsyncOpenAI(base_url=model, api_key="key"))
+        chat = OpenAIChatCompletionsModel("any", AsyncOpenAI(base_url=model, **_CLIENT))
         servers = [server if is_client else openai_server(server)]
         return agents.openai_agents(Agent("clerk", model=chat, mcp_servers=servers), **options)
     if framework == "pydantic_ai":
@@ -114,7 +118,9 @@ async def make_step(framework: str, model: Any, server: Any, **options: Any) -> 
         from pydantic_ai.models.openai import OpenAIChatModel
         from pydantic_ai.providers.openai import OpenAIProvider
 
-        chat = OpenAIChatModel("any", provider=OpenAIProvider(base_url=model, api_key="key"))
+        chat = OpenAIChatModel(
+            "any", provider=OpenAIProvider(openai_client=AsyncOpenAI(base_url=model, **_CLIENT))
+        )
         toolsets = [server if is_client else pydantic_toolset(server)]
         return agents.pydantic_ai(Agent(chat, toolsets=toolsets), **options)
     if framework == "strands":
@@ -122,7 +128,7 @@ async def make_step(framework: str, model: Any, server: Any, **options: Any) -> 
         from strands.models.openai import OpenAIModel
 
         def make_agent() -> Any:
-            chat = OpenAIModel(client_args={"base_url": model, "api_key": "key"}, model_id="any")
+            chat = OpenAIModel(client_args={"base_url": model, **_CLIENT}, model_id="any")
             return Agent(chat, tools=[strands_client(server)], callback_handler=None)
 
         return agents.strands(make_agent, **options)
@@ -130,9 +136,9 @@ async def make_step(framework: str, model: Any, server: Any, **options: Any) -> 
         from langchain.agents import create_agent
         from langchain_openai import ChatOpenAI
 
-        chat = ChatOpenAI(model="any", base_url=model, api_key="key")
+        chat = ChatOpenAI(model="any", base_url=model, **_CLIENT)
         return agents.langgraph(create_agent(chat, await langchain_tools(server)), **options)
-    return agents.recorded(_plain_loop(model, server, **options))
+    return recorded(_plain_loop(model, server, **options))
 
 
 def _plain_loop(model: str, server: Any, effects: Any = (), guard: Any = None) -> Any:

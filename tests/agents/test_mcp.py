@@ -12,7 +12,7 @@ import pytest
 from mcp import MCPError
 from mcp.server.mcpserver.exceptions import ToolError
 
-from agentraft_ray import Guard, RunResult, Step, Task, wrap
+from agentraft_ray import Guard, RunResult, Step, Task
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.agents.drivers import FRAMEWORKS
 from tests.agents.mcp_agents import connected, make_step, openai_server, stdio_server
@@ -166,7 +166,7 @@ async def test_call_waits_for_a_stopped_server(bank: Bank, framework: str, call:
         bank.service.stop()
 
     def note(event: Any) -> None:
-        if event.kind == "step_waiting":
+        if event.type == "step_waiting":
             loop.call_soon_threadsafe(waiting.set)
 
     async def start_later() -> None:
@@ -203,21 +203,21 @@ async def test_connection_of_the_user_is_replaced_once_it_has_ended(
 @each_adapter
 async def test_effect_in_flight_outlives_its_attempt(bank: Bank, framework: str) -> None:
     step = await bank.step(framework, [PAY])
-    contexts, has_failed = [], asyncio.Event()
+    contexts = []
 
     async def agent(ctx: Any) -> Any:
         contexts.append(ctx)
         return await step(ctx)
 
     async def time_out() -> None:
+        execution = contexts[0].host.journal.execution
         contexts[0].host.expire()
-        await has_failed.wait()
+        while not execution.is_closed:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)  # The framework has time to close its connection.
 
     bank.faults = {"pay": [time_out]}
-    coordinator = coordinator_for(
-        Step("agent", agent), on_event=lambda it: "fail" in it.kind and has_failed.set()
-    )
-    result = await run_with_answers(coordinator)
+    result = await run(agent, max_errors=1)
     assert (result.output, bank.payments) == ("paid", [5])
 
 
@@ -231,7 +231,8 @@ async def test_error_of_the_tool_goes_to_the_model(
     step = await bank.step(framework, [BALANCE])
     bank.faults = {"balance": [error]}
     assert (await run(step)).output == "error"
-    assert "closed" in bank.told[0]
+    if isinstance(error, ToolError):  # Some frameworks hide the text of a protocol error.
+        assert "closed" in bank.told[0]
 
 
 @each_adapter
@@ -267,15 +268,9 @@ async def test_retries_of_the_framework_do_not_repeat_an_effect(bank: Bank) -> N
 async def test_concurrent_runs_survive_a_restart(bank: Bank, framework: str) -> None:
     step = await bank.step(framework, [BALANCE, BALANCE], [BALANCE])
     bank.faults = {"balance": [None, "restart"]}
-    async with wrap(Step("agent", step), store="memory", verifier=accepts_all()) as coordinator:
+    async with coordinator_for(Step("agent", step)) as coordinator:
         results = await asyncio.gather(*(coordinator.run(Task("Look")) for _ in range(3)))
-    assert [it.output for it in results] == ["100 euros, 100 euros, 100 euros"] * 3
-
-
-def accepts_all() -> Any:
-    from agentraft_ray.testing import MockVerifier
-
-    return MockVerifier()
+    assert [it.output for it in results] == ["100 euros, 100 euros, 100 euros"] * 3, bank.told
 
 
 @each_framework

@@ -23,7 +23,13 @@ from agentraft_ray._protocol.effect_questions import (
 )
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import FindEffect, ForgetCalls, KnownEffect
-from agentraft_ray._protocol.records import CallDetails, CallRecorded, EffectAnswer, ListedCall
+from agentraft_ray._protocol.records import (
+    CallDetails,
+    CallRecorded,
+    EffectAnswer,
+    EffectRef,
+    ListedCall,
+)
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
@@ -390,8 +396,7 @@ class Accounting:
             if await self._wait_if_running(effect):
                 return True
         for known, effect in lost:
-            # Its error has reached an enclosing effect or a child, or none at all.
-            if known.outer or known.is_child or not (known.path and history.has_requested(known.id)):
+            if not self._may_continue_at(known, effect):
                 await self._resolve(effect)
                 return True
         outermost_paths = tuple(known.path for known, _ in lost)
@@ -404,6 +409,14 @@ class Accounting:
         await self._execution.request(ForgetCalls(tuple(sorted(paths))))
         await has_happened(history, self._scope, lost[0][1])
         raise AssertionError("internal error: a forgotten answer was delivered")
+
+    def _may_continue_at(self, known: KnownEffect, effect: StartedEffect) -> bool:
+        """Return True if the step's next execution can receive the answer in an effect's call."""
+        history = self._history
+        if known.outer or known.is_child or not (known.path and history.has_requested(known.id)):
+            return False
+        # A step that has returned although the question was asked has cancelled that call again.
+        return _question_id(history, effect.ref) not in history.asked_before
 
     async def _lost_replies(self) -> list[tuple[KnownEffect, StartedEffect]]:
         """Return the effects of the step and its failed children whose reply is lost."""
@@ -500,7 +513,7 @@ def _has_lost_reply(record: CallRecorded, *, is_covered: bool) -> bool:
     if record.error is None:  # It was cut off, together with any effect around it.
         return not is_covered
     data = record.output.data if record.output else None
-    return data is not None and has_lost_reply(data)
+    return data is None or has_lost_reply(data)  # An effect with a key records no exception.
 
 
 async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffect) -> bool:
@@ -512,7 +525,10 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
         return status == "succeeded"
     error = record.error.message if record.error else record.details and record.details.error
     is_own = ref.lineage == history.catalog.lineage
-    key = ref.key if is_own else ref.id.encode()
-    question_id = digest_of_parts(key, b"%d" % ref.position)[:16]
     question = unknown_effect_question(record.name, error or "", None if is_own else ref)
-    return await history.execution.answer(scope, question_id, question) != "no"
+    return await history.execution.answer(scope, _question_id(history, ref), question) != "no"
+
+
+def _question_id(history: EffectHistory, ref: EffectRef) -> bytes:
+    key = ref.key if ref.lineage == history.catalog.lineage else ref.id.encode()
+    return digest_of_parts(key, b"%d" % ref.position)[:16]

@@ -63,6 +63,7 @@ class EffectHistory:
         has_failed_child: Whether a child run of this execution has failed.
         open_children: The task of each call of a child run in progress.
         stops: The stops of cancelled child runs in progress.
+        asked_before: The ids of the questions that were open or answered at the start.
         is_stale: Whether `known` lacks an effect of this execution that a question may need.
     """
 
@@ -87,6 +88,7 @@ class EffectHistory:
         self._has_diverged = False  # whether the step has left out a child of its journal
         self._entering = asyncio.Lock()
         self._describing = asyncio.Lock()
+        self.asked_before = replay.questions
         self.has_feedback = replay.feedback is not None
         self._update(replay.effects)
 

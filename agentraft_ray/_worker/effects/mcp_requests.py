@@ -70,6 +70,10 @@ def unsent_failure() -> Disconnected:
     return _disconnected(ConnectionRefusedError("the session with the MCP server has ended"))
 
 
+def _broken_failure() -> Disconnected:
+    return _disconnected(ConnectionResetError("the connection closed before the reply"))
+
+
 def _disconnected(cause: Exception) -> Disconnected:
     error = Disconnected(f"the MCP server is unavailable: {str(cause) or type(cause).__name__}")
     error.__cause__ = cause
@@ -86,7 +90,7 @@ class _Request:
 
     def __init__(self, session: Any, method: str) -> None:
         self.response: Any = None
-        self.network_error: Exception | None = None
+        self._network_error: Exception | None = None
         self._session = session
         self._method = method
         self._was_closed = _is_closed(session)
@@ -108,11 +112,16 @@ class _Request:
                 self._report(error, failure)
             raise
 
+    def note_network_error(self, error: Exception) -> None:
+        """Note an error of the HTTP client, after which the SDK ends the session."""
+        self._network_error = error
+        _lost_sessions.add(self._session)
+
     def _report(self, error: BaseException, failure: Exception) -> None:
         if isinstance(failure, Disconnected):
             _lost_sessions.add(self._session)
         # After other failures of this probe, the SDK tries the older handshake.
-        if self._method == "server/discover" and self.network_error is None:
+        if self._method == "server/discover" and self._network_error is None:
             return
         if isinstance(error, Exception):
             error.__cause__ = failure
@@ -129,19 +138,19 @@ class _Request:
         """Return the cause of an error, or None if it is the server's answer or a cancellation."""
         if self._was_closed:
             return unsent_failure()
-        if self.network_error is not None:
-            return _disconnected(self.network_error)
+        if self._network_error is not None:
+            return _disconnected(self._network_error)
         if self.response is not None and self.response.is_error:
             return self._explain_status()
+        if isinstance(error, asyncio.CancelledError):
+            # A network error of one request cancels the other requests of its session.
+            is_cut_off = not is_session_usable(self._session)
+            return _broken_failure() if is_cut_off else None
         code = getattr(error, "code", None)
         if code == _REQUEST_TIMEOUT:
             return TimeoutError(f"the MCP server did not answer {self._method} in time")
-        # A network error of one request cancels the other requests of its session.
-        is_cut_off = isinstance(error, asyncio.CancelledError) and not is_session_usable(
-            self._session
-        )
-        if is_cut_off or (code == _CONNECTION_CLOSED and self._is_local(error)):
-            return _disconnected(ConnectionResetError("the connection closed before the reply"))
+        if code == _CONNECTION_CLOSED and self._is_local(error):
+            return _broken_failure()
         return None
 
     def _explain_status(self) -> Exception:
@@ -212,7 +221,7 @@ def _hook_http(httpx: ModuleType) -> None:
             try:
                 current.response = await send(client, request, *args, **options)
             except httpx.TransportError as error:
-                current.network_error = error
+                current.note_network_error(error)
                 raise
             return current.response
 

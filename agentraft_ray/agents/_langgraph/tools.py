@@ -46,6 +46,7 @@ async def run_tool(
         _view,
         is_approved=is_approved,
         is_for_model=call_id is not None,
+        is_mcp=getattr(getattr(tool, "coroutine", None), "__module__", "") == "langchain.mcp.tools",
     )
 
     async def work(config: RunnableConfig) -> Any:

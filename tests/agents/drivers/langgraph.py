@@ -17,6 +17,7 @@ from langgraph.types import Command
 from agentraft_ray.agents import langgraph
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.agents.mcp_agents import langchain_tools
 from tests.conformance.agents import Kit, State, ToolError
 
 
@@ -53,6 +54,10 @@ def make_tool(kit: Kit, name: str) -> StructuredTool:
     )
 
 
+async def load_mcp_tools(kit: Kit) -> None:
+    vars(kit)["mcp_tools"] = await langchain_tools(kit.mcp_url)
+
+
 def make_agent(
     kit: Kit,
     depth: int = 0,
@@ -70,15 +75,16 @@ def make_agent(
         ][-1].text
 
     tools, middleware = [make_tool(kit, name) for name in kit.tools(depth)], [instructions]
+    tools += getattr(kit, "mcp_tools", ())
     if kit.delegates(depth):
         inner = make_agent(kit, depth + 1, sub_agents=sub_agents)
         if sub_agents is not None:
             sub_agents.append(inner)
         tools.append(StructuredTool.from_function(coroutine=delegate))
     if reviewed := {
-        name: {"allowed_decisions": ["approve", "reject"]}
-        for name in kit.tools(depth)
-        if kit.needs_approval(name)
+        tool.name: {"allowed_decisions": ["approve", "reject"]}
+        for tool in tools
+        if kit.needs_approval(tool.name)
     }:
         middleware.append(HumanInTheLoopMiddleware(interrupt_on=reviewed))
     return create_agent(make_model(kit), tools, middleware=middleware, checkpointer=checkpointer)

@@ -18,7 +18,10 @@ from agents.tool_context import ToolContext
 
 from agentraft_ray.agents import openai_agents
 from agentraft_ray.pipeline import StepFunction
+from tests.agents.mcp_agents import openai_server
 from tests.conformance.agents import Kit, State
+
+REVIEWED = {"always": {"tool_names": ["pay", "refund"]}}
 
 
 def make_model(kit: Kit) -> Any:
@@ -43,6 +46,7 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent[Any]:
         model=make_model(kit),
         model_settings=ModelSettings(include_usage=True),
         tools=tools,
+        mcp_servers=[openai_server(kit.mcp_url, require_approval=REVIEWED)] if kit.mcp_url else [],
     )
 
 

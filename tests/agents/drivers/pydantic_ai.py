@@ -18,6 +18,7 @@ from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.agents.mcp_agents import pydantic_toolset
 from tests.conformance.agents import Kit, State, ToolError
 
 
@@ -48,6 +49,11 @@ def make_tool(kit: Kit, name: str) -> Tool[Any]:
     return Tool(use, name=name, requires_approval=kit.needs_approval(name))
 
 
+def make_toolset(kit: Kit) -> Any:
+    toolset = pydantic_toolset(kit.mcp_url)
+    return toolset.approval_required(lambda ctx, tool, args: kit.needs_approval(tool.name))
+
+
 def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent[Any, str]]:
     """Return the agent at `depth`, followed by its sub-agents."""
 
@@ -67,6 +73,7 @@ def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent
             name=f"agent{depth}",
             instructions=instructions,
             tools=tools,
+            toolsets=[make_toolset(kit)] if kit.mcp_url else [],
             capabilities=capabilities + ([ProcessEventStream(drain)] if kit.streamed else []),
         ),
         *inner,

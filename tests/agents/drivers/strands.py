@@ -16,6 +16,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 from agentraft_ray import agents
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.agents.mcp_agents import strands_client
 from tests.conformance.agents import Kit, State
 
 separate_sub_agents = True  # A Strands agent serves one request at a time.
@@ -51,9 +52,11 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent:
 
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
     tools += [make_agent(kit, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
-    approvals = HumanInTheLoop(
-        allowed_tools=[item.tool_name for item in tools if not kit.needs_approval(item.tool_name)]
-    )
+    names = [item.tool_name for item in tools]
+    if kit.mcp_url:
+        tools.append(strands_client(kit.mcp_url))
+        names += ["look_up", "fail", "send"]
+    approvals = HumanInTheLoop(allowed_tools=[it for it in names if not kit.needs_approval(it)])
     model = make_model(kit)
     agent = Agent(
         model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None

@@ -2,7 +2,8 @@
 
 Each generated agent runs once in its framework alone (the "bare" run) and once as a step. Every
 model call and tool call of the step is interrupted by a crash, a 429, a timeout or a question. The
-requests, effects, output and tokens of both runs must match.
+requests, effects, output and tokens of both runs must match. `check_agent_on_mcp` compares two steps
+instead, one with Python tools and one with the same tools on an MCP server.
 
 To test an adapter, write a `Driver`:
 
@@ -13,6 +14,7 @@ To test an adapter, write a `Driver`:
 """
 
 from tests.conformance.agents._kit import Driver, Kit, State, ToolError
+from tests.conformance.agents._mcp import MCP_FAULTS, check_agent_on_mcp
 from tests.conformance.agents._runner import ConformanceReport, check_agent
 from tests.conformance.agents._specs import (
     INTERRUPTIONS,
@@ -24,6 +26,7 @@ from tests.conformance.agents._specs import (
 
 __all__ = [
     "INTERRUPTIONS",
+    "MCP_FAULTS",
     "AgentSpec",
     "ConformanceReport",
     "Driver",
@@ -33,5 +36,6 @@ __all__ = [
     "ToolError",
     "agent_specs",
     "check_agent",
+    "check_agent_on_mcp",
     "generate_agents",
 ]

@@ -91,9 +91,11 @@ class Kit:
         stateful_tools: The names of the tools to declare as changing the state, or None.
         effects: The names of the tools to declare as effects.
         repeatable: The names of the tools to declare as repeatable.
+        mcp_url: The address of an MCP server whose tools every agent must also have, or None.
     """
 
     prompt = ROOT_TASK
+    mcp_url: str | None = None
 
     def __init__(self, spec: AgentSpec, port: int) -> None:
         self._http = httpx2.AsyncClient(

@@ -265,7 +265,7 @@ class History:
                 if self.lost:
                     self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
             case CallsForgotten() if self.trace.has_returned:  # The output rests on a lost reply.
-                self._rewind()
+                self._forget_lost_replies()
             case CallRecorded(kind="run", stage="interrupted"):
                 self.stopped_children.add(record.name)
             case CallRecorded(stage="shown"):
@@ -360,6 +360,14 @@ class History:
             keep=lambda entry: is_protected(entry) and not entry.has_failed,
             discard=self._follows_all_effects,
         )
+
+    def _forget_lost_replies(self) -> None:
+        """Allow other outcomes for the calls around a failed effect, and for the later calls."""
+        for key in self._effects:
+            if key not in self._entries or self._entries[key].has_failed:
+                for end in range(1, len(key)):
+                    self._entries.pop(key[:end], None)
+        self._rewind()
 
     def _release_only_child(self) -> None:
         """Allow another outcome for an only child, which may run again with the hint."""
