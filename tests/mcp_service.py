@@ -78,6 +78,12 @@ class McpService:
 
     async def restart(self) -> None:
         """Stop the server, and start another one at the same address."""
+        assert self._server is not None
+        # asyncio leaks a connection that it is accepting while its listener closes.
+        for listener in self._server.servers:
+            asyncio.get_running_loop().remove_reader(listener.sockets[0].fileno())
+        for _ in range(4):
+            await asyncio.sleep(0)
         self.stop()
         await self.start()
 

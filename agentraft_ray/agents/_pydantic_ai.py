@@ -317,26 +317,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             for method in _CHANGES_OF_THE_RUN:
                 setattr(ctx, method, functools.partial(self._reject_change, name, method))
 
-        async def work() -> Any:
-            if _contains_lost_session(self.wrapped):
-                raise unsent_failure()
-            try:
-                return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-            except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
-                if _contains_lost_session(self.wrapped) and call.tool is None:
-                    raise ToolFailed(
-                        str(error)
-                    ) from unsent_failure()  # Another call has ended the session.
-                kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
-                # The tool has handled the cause, but the outcome of an effect depends on it.
-                is_effect = self.run.journal.scope.is_effect
-                cause = (error.__cause__ or error.__context__) if is_effect else None
-                raise kind(getattr(error, "message", str(error))) from cause
-            except exceptions.ApprovalRequired as error:
-                raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
-            except exceptions.CallDeferred as error:
-                return _Deferred(_as_json_data(error.metadata), error.kind)
-
+        work = functools.partial(self._work, call, tool_args, ctx, tool)
         try:
             result = await self.run.run_tool(call, work)
         except _Retry as error:
@@ -348,6 +329,33 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
         if isinstance(result, _Deferred):
             raise exceptions.CallDeferred(result.metadata, kind=result.kind)
         return result
+
+    async def _work(
+        self,
+        call: AgentToolCall,
+        tool_args: dict[str, Any],
+        ctx: RunContext[Any],
+        tool: ToolsetTool[Any],
+    ) -> Any:
+        """Run a tool, and convert the framework's exceptions to the adapter's."""
+        if _contains_lost_session(self.wrapped):
+            raise unsent_failure()
+        try:
+            return await self.wrapped.call_tool(call.name, tool_args, ctx, tool)
+        except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
+            if _contains_lost_session(self.wrapped) and call.tool is None:
+                raise ToolFailed(
+                    str(error)
+                ) from unsent_failure()  # Another call has ended the session.
+            kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
+            # The tool has handled the cause, but the outcome of an effect depends on it.
+            is_effect = self.run.journal.scope.is_effect
+            cause = (error.__cause__ or error.__context__) if is_effect else None
+            raise kind(getattr(error, "message", str(error))) from cause
+        except exceptions.ApprovalRequired as error:
+            raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
+        except exceptions.CallDeferred as error:
+            return _Deferred(_as_json_data(error.metadata), error.kind)
 
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")

@@ -13,11 +13,13 @@ from agentraft_ray.pipeline import StepFunction
 from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 from tests.conformance.agents import (
     INTERRUPTIONS,
+    MCP_FAULTS,
     AgentSpec,
     Kit,
     PlannedCall,
     State,
     check_agent,
+    check_agent_on_mcp,
     generate_agents,
 )
 
@@ -56,6 +58,16 @@ async def test_agent_with_every_feature_passes_conformance_suite(framework: str)
 async def test_generated_agent_passes_conformance_suite(framework: str, number: int) -> None:
     report = await check_agent(driver_for(framework), sample(WIRES[framework])[number])
     report.raise_for_failures()
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_agent_behaves_the_same_with_its_tools_on_an_mcp_server(framework: str) -> None:
+    inner = ((PlannedCall("fail"), PlannedCall("pay")),)
+    calls = (PlannedCall("send"), PlannedCall("delegate", turns=inner), PlannedCall("look_up"))
+    spec = AgentSpec((calls, (PlannedCall("refund"),)), seed=FRAMEWORKS.index(framework))
+    report = await check_agent_on_mcp(driver_for(framework), spec)
+    report.raise_for_failures()
+    assert {name.split()[0] for name in report.interruptions} == set(MCP_FAULTS)
 
 
 def test_generated_agents_are_distinct_and_repeatable() -> None:

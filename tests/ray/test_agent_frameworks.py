@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import MockVerifier, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.agents.mcp_agents import make_step
+from tests.agents.mcp_bank import BALANCE, PAY, open_bank
 from tests.conformance.agents import AgentSpec, PlannedCall, check_agent
 from tests.ray.conftest import named
 
@@ -45,6 +47,26 @@ async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> No
     assert (
         report.interruptions["crash at model call"] == report.interruptions["crash at effect"] == 1
     )
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_worker_connects_the_mcp_server(own: Cluster, framework: str) -> None:
+    async with open_bank() as bank:
+        bank.turns = [[BALANCE], [PAY]]
+        bank.faults = {"balance": [503], "pay": ["restart"]}
+        addresses = bank.model.base_url("openai"), bank.service.url
+
+        async def agent(ctx: StepContext) -> Any:
+            step = await make_step(framework, *addresses, effects=["pay"])
+            return await step(ctx)
+
+        pipeline = Pipeline([Step("agent", agent, max_errors=0, timeout_s=240)], framework)
+        async with wrap(pipeline, verifier=MockVerifier(), cluster=own) as coordinator:
+            waiting = await coordinator.run(task := Task("Pay"))
+            assert waiting.status == "waiting", waiting.error
+            await coordinator.answer(task.id, "yes")
+            result = await coordinator.resume(task.id)
+    assert (result.output, bank.payments) == ("100 euros, paid", [5])
 
 
 def test_sync_tools_are_not_limited_by_default_thread_pool(

@@ -2,8 +2,8 @@
 
 Each generated agent runs once in its framework alone (the "bare" run) and once as a step. Every
 model call and tool call of the step is interrupted by a crash, a 429, a timeout or a question. The
-requests, effects, output and tokens of both runs must match. `check_agent_on_mcp` compares two steps
-instead, one with Python tools and one with the same tools on an MCP server.
+requests, effects, output and tokens of both runs must match. `check_agent_on_mcp` compares two
+steps instead, one with Python tools and one with the same tools on an MCP server.
 
 To test an adapter, write a `Driver`:
 
