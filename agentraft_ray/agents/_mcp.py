@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from agentraft_ray._util.outages import is_reply_lost, outage_of
-from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray._worker.effects.mcp_requests import (
     before_mcp_call,
     on_mcp_failure,
@@ -18,14 +18,18 @@ from agentraft_ray._worker.step_journal import StepJournal
 
 
 def ending_on_mcp_outage(journal: StepJournal) -> AbstractContextManager[None]:
-    """End the attempt if an MCP request outside any recorded call meets an outage.
+    """End the attempt if an MCP request meets an outage that a model might be told.
 
-    This covers handshakes, lists of tools, and the tools of a framework without an adapter.
+    This covers handshakes, lists of tools, and the tools of agents that no adapter reaches. A
+    recorded call without a model handles its own errors.
     """
     root = journal.scope
 
     def end_attempt(failure: Exception) -> None:
-        if journal.scope is root and outage_of(failure) is not None:
+        scope = journal.scope
+        is_agent = scope is root or (scope.is_generated and not scope.is_in_effect)
+        is_own = running_step.get() is journal.host.ctx  # A child run inherits this callback.
+        if is_own and is_agent and outage_of(failure) is not None:
             journal.execution.abort_soon(failure)
 
     return assigned(on_mcp_failure, end_attempt)
@@ -52,29 +56,17 @@ async def run_with_mcp_rules(
     With `always_calls`, a tool that raises `report` without a request has found its session closed.
     """
     scope = journal.scope
-    failures: list[Exception] = []
-    has_called = False
-
-    def note_failure(failure: Exception) -> None:
-        if journal.scope is scope:  # A recorded call inside the tool has its own outcome.
-            failures.append(failure)
-
-    def note_call() -> None:
-        nonlocal has_called
-        has_called = True
-        # A framework's own retry must not send an effect again.
-        if scope.is_effect and (lost := next(filter(is_reply_lost, failures), None)):
-            raise lost
-
+    requests = _ToolRequests(journal)
     try:
-        with assigned(on_mcp_failure, note_failure), assigned(before_mcp_call, note_call):
+        with (
+            assigned(on_mcp_failure, requests.note_failure),
+            assigned(before_mcp_call, requests.note_call),
+        ):
             return await work()
     except Exception as error:
-        if always_calls and isinstance(error, report) and not (has_called or failures):
-            failures.append(unsent_failure())
-        if not failures or isinstance(error, journal.pauses):
+        failure = requests.find_cause(expects_call=always_calls and isinstance(error, report))
+        if failure is None or isinstance(error, journal.pauses):
             raise
-        failure = next(filter(is_reply_lost, failures), failures[-1])
         outage = outage_of(failure)
         if outage is None and not scope.is_effect:
             raise
@@ -85,3 +77,39 @@ async def run_with_mcp_rules(
     elif outage is not None and not outage.is_harmless and not scope.is_in_effect:
         await suspend_for(journal, failure)
     raise report(text) from failure
+
+
+class _ToolRequests:
+    """The MCP requests of one execution of the tool in the current scope."""
+
+    def __init__(self, journal: StepJournal) -> None:
+        self._journal = journal
+        self._scope = journal.scope
+        self._notify_step = on_mcp_failure.get()
+        self._failures: list[Exception] = []
+        self._has_called = False
+
+    def note_failure(self, failure: Exception) -> None:
+        """Note a failed request, unless a recorded call inside the tool has made it."""
+        if self._journal.scope is self._scope:
+            self._failures.append(failure)
+        if self._notify_step is not None:
+            self._notify_step(failure)
+
+    def note_call(self) -> None:
+        """Note a call of the server's tool. Raise if a framework's retry would repeat an effect."""
+        if self._has_called and self._scope.is_effect and (lost := self._find_lost_reply()):
+            raise lost
+        self._has_called = True
+
+    def find_cause(self, *, expects_call: bool) -> Exception | None:
+        """Return the failure that explains the tool's error, or None."""
+        if not self._failures:
+            return unsent_failure() if expects_call and not self._has_called else None
+        failure = self._find_lost_reply() or self._failures[-1]
+        if self._scope.is_effect and not self._has_called and outage_of(failure) is not None:
+            return unsent_failure()  # Only the handshake has failed.
+        return failure
+
+    def _find_lost_reply(self) -> Exception | None:
+        return next(filter(is_reply_lost, self._failures), None)

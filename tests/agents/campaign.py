@@ -51,6 +51,10 @@ def check_framework(
         for spec, problem in report.failures:
             print(f"FAILED {framework} agent {number}: {problem}\n{spec!r}\n", flush=True)
         total += report
+        if total.agents % 10 == 0:
+            click.echo(
+                f"{framework}: {total.agents} agents, {len(total.failures)} failed", err=True
+            )
         if len(total.failures) >= max_failures:
             break
     print(

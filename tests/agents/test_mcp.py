@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mcp import MCPError
+from mcp import Client, MCPError
 from mcp.server.mcpserver.exceptions import ToolError
 
-from agentraft_ray import Guard, RunResult, Step, Task
+from agentraft_ray import Guard, RunResult, Step, Task, recorded
 from tests.agents.drivers import FRAMEWORKS
 from tests.agents.mcp_agents import connected, openai_server, stdio_server
 from tests.agents.mcp_bank import BALANCE, PAY, Bank, open_bank
@@ -179,6 +179,41 @@ async def test_rule_checks_the_call(bank: Bank, framework: str) -> None:
     step = await bank.step(framework, [("pay", {"amount": 50})], [PAY], guard=guard)
     assert ((await run(step)).output, bank.payments) == ("error, paid", [5])
     assert "Pay at most 10" in bank.told[0]
+
+
+async def test_refused_handshake_of_an_effect_asks_nobody(bank: Bank) -> None:
+    step = await bank.step("langgraph", [PAY])  # Each call has its own connection.
+    bank.faults = {"server/discover": [503], "initialize": [503]}
+    assert ((await run(step)).output, bank.payments) == ("paid", [5])
+    assert not any(bank.faults.values())
+
+
+async def test_agent_inside_a_recorded_call_never_sees_an_outage(bank: Bank) -> None:
+    inner = await bank.step("recorded", [BALANCE])
+    bank.faults = {"balance": [503]}
+
+    async def outer(ctx: Any) -> Any:
+        return await ctx.call(lambda: inner(ctx), name="research")
+
+    assert ((await run(recorded(outer))).output, len(bank.told)) == ("100 euros", 1)
+
+
+@pytest.mark.parametrize(("fault", "keyed"), [(429, False), ("restart", True)])
+async def test_plain_step_follows_the_same_rules(bank: Bank, fault: Any, keyed: bool) -> None:
+    keys = []
+
+    async def pay(idempotency_key: str = "") -> None:
+        keys.append(idempotency_key)
+        async with Client(bank.service.url) as client:
+            await client.call_tool(*PAY)
+
+    async def step(ctx: Any) -> str:
+        await ctx.once("pay", pay, keyed=keyed)
+        return "paid"
+
+    bank.faults = {"pay": [fault]}
+    assert (await run(step)).output == "paid"
+    assert (len(bank.payments), keys) == (1 + keyed, [keys[0]] * 2)
 
 
 async def test_retries_of_the_framework_do_not_repeat_an_effect(bank: Bank) -> None:
