@@ -46,6 +46,10 @@ class HeldRuns(Generic[P]):
         self.admitting: dict[str, int] = {}  # the number of submissions in flight, by run id
         # The reason why a run's pipeline is unavailable, by run id.
         self.stuck: OrderedDict[str, str] = OrderedDict()
+        # The identities of the pipelines whose adoption of a run has failed, by run id.
+        self.refusals: dict[str, set[bytes]] = {}
+        # The identity of the pipeline that `RunUnloader.hand_over` has given a run, by run id.
+        self.successors: dict[str, bytes] = {}
         # Runs that ended recently. See `OrphanFinder.resume_lost`.
         self.ended: OrderedDict[str, None] = OrderedDict()
         # Runs whose creation may have been written. Kept separately, so that the many ended runs do
