@@ -148,6 +148,7 @@ _BY_NAME: dict[str, _Classification] = {
     "AutoReconnect": _BROKEN,
     "ConnectionDoesNotExistError": _BROKEN,
 }
+_MCP_CLOSED = ("mcp.shared.exceptions", "ConnectionClosedError")  # since mcp 2.4
 _UNSENT_ERRNOS = frozenset(
     {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN}
 )
@@ -361,6 +362,9 @@ def _classify(error: BaseException) -> _Classification | None:
     # The aiohttp transport of httpx raises these even after it has sent the request.
     is_from_aiohttp = type(error.__cause__).__module__.startswith("aiohttp")
     if is_from_aiohttp and type(error).__name__ in ("ConnectError", "ConnectTimeout"):
+        return _CONNECTION
+    # The MCP SDK also raises this for a request that it has never sent.
+    if (type(error).__module__, type(error).__name__) == _MCP_CLOSED:
         return _CONNECTION
     name = _grpc_status(error)
     if name:

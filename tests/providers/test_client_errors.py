@@ -234,3 +234,10 @@ def test_wrapped_connection_error_is_an_outage_but_handler_bug_is_not() -> None:
 )
 def test_other_system_errors_are_not_outages(error: Exception) -> None:
     assert outage_of(error) is None
+
+
+def test_cause_decides_whether_a_closed_mcp_connection_is_harmless() -> None:
+    error = type("ConnectionClosedError", (Exception,), {"__module__": "mcp.shared.exceptions"})()
+    assert not outage_of(error).is_harmless
+    error.__cause__ = ConnectionRefusedError()
+    assert outage_of(error).is_harmless
