@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from langchain_core.tools import BaseTool
+from langchain_core.tools import base as tool_module
 from langgraph.pregel import Pregel
 
 from agentraft_ray._providers.hooks.exchange import inherited
@@ -20,7 +21,7 @@ from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray.agents._langgraph.graphs import start_graph
 from agentraft_ray.agents._langgraph.run import GraphRun
-from agentraft_ray.agents._langgraph.tools import run_tool
+from agentraft_ray.agents._langgraph.tools import handled_errors, run_tool
 from agentraft_ray.agents._recorded.recorder import agent_of_step, current_agent
 
 
@@ -73,6 +74,14 @@ def install_hooks() -> None:
         invoke = functools.partial(_call, run_async, self, args)
         return await run_tool(run, self, invoke, tool_input, options)
 
+    handle_error = tool_module._handle_tool_error
+
+    @functools.wraps(handle_error)
+    def note_error(error: Exception, **options: Any) -> Any:
+        handled_errors.get([]).append(error)
+        return handle_error(error, **options)
+
+    tool_module._handle_tool_error = note_error
     Pregel.stream = graph
     Pregel.astream = async_graph
     BaseTool.run = tool

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from langchain_core.messages import ToolMessage
@@ -17,6 +18,7 @@ from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
@@ -24,6 +26,9 @@ from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._recorded.prompts import text_of
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.errors import CallFailed, OutputNotEncodable
+
+handled_errors: ContextVar[list[Exception]] = ContextVar("agentraft_handled_tool_errors")
+"""The exceptions that a tool's `handle_tool_error` has turned into a message."""
 
 
 async def run_tool(
@@ -50,12 +55,15 @@ async def run_tool(
     )
 
     async def work(config: RunnableConfig) -> Any:
-        with invalid_answers_escaping():
+        errors: list[Exception] = []
+        with invalid_answers_escaping(), assigned(handled_errors, errors):
             result = await awaited(invoke(tool_input, **{**options, "config": config}))
         if not isinstance(result, ToolMessage):
             return result
         if result.status == "error":
-            raise ToolFailed(text_of(result.content))
+            # The tool has handled the cause, but the outcome of an effect depends on it.
+            cause = errors[-1] if errors and run.journal.scope.is_effect else None
+            raise ToolFailed(text_of(result.content)) from cause
         plain = _message(tool, call_id, result.content, id=result.id)
         is_text = isinstance(result.content, str) and result.artifact is None
         return result.content if is_text and result == plain else result
