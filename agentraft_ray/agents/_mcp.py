@@ -9,7 +9,9 @@ from typing import Any
 from agentraft_ray._util.outages import is_reply_lost, outage_of
 from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray._worker.effects.mcp_requests import (
+    McpRequest,
     before_mcp_call,
+    broken_failure,
     on_mcp_failure,
     unsent_failure,
 )
@@ -53,7 +55,7 @@ async def run_with_mcp_rules(
     attempt, and an effect has an unknown outcome. A tool that handles the failure and returns a
     result is not affected.
 
-    With `always_calls`, a tool that raises `report` without a request has found its session closed.
+    With `always_calls`, a `report` without an error from the server means that the session ended.
     """
     scope = journal.scope
     requests = _ToolRequests(journal)
@@ -87,7 +89,7 @@ class _ToolRequests:
         self._scope = journal.scope
         self._notify_step = on_mcp_failure.get()
         self._failures: list[Exception] = []
-        self._has_called = False
+        self._last_call: McpRequest | None = None
 
     def note_failure(self, failure: Exception) -> None:
         """Note a failed request, unless a recorded call inside the tool has made it."""
@@ -96,18 +98,20 @@ class _ToolRequests:
         if self._notify_step is not None:
             self._notify_step(failure)
 
-    def note_call(self) -> None:
+    def note_call(self, request: McpRequest) -> None:
         """Note a call of the server's tool. Raise if a framework's retry would repeat an effect."""
-        if self._has_called and self._scope.is_effect and (lost := self._find_lost_reply()):
+        if self._last_call and self._scope.is_effect and (lost := self._find_lost_reply()):
             raise lost
-        self._has_called = True
+        self._last_call = request
 
     def find_cause(self, *, expects_call: bool) -> Exception | None:
         """Return the failure that explains the tool's error, or None."""
         if not self._failures:
-            return unsent_failure() if expects_call and not self._has_called else None
+            if not expects_call or (self._last_call and self._last_call.has_own_error):
+                return None
+            return broken_failure() if self._last_call else unsent_failure()
         failure = self._find_lost_reply() or self._failures[-1]
-        if self._scope.is_effect and not self._has_called and outage_of(failure) is not None:
+        if self._scope.is_effect and not self._last_call and outage_of(failure) is not None:
             return unsent_failure()  # Only the handshake has failed.
         return failure
 

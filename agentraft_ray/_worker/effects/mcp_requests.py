@@ -26,7 +26,9 @@ from agentraft_ray._worker.effects.write_requests import count_writes, is_refusa
 from agentraft_ray._worker.journal.failures import Disconnected
 
 __all__ = [
+    "McpRequest",
     "before_mcp_call",
+    "broken_failure",
     "install_mcp_hook",
     "is_session_usable",
     "on_mcp_failure",
@@ -38,7 +40,7 @@ on_mcp_failure: ContextVar[Callable[[Exception], None] | None] = ContextVar(
 )
 """Receives the cause of each failed request, in the context of its caller."""
 
-before_mcp_call: ContextVar[Callable[[], None] | None] = ContextVar(
+before_mcp_call: ContextVar[Callable[[McpRequest], None] | None] = ContextVar(
     "agentraft_before_mcp_call", default=None
 )
 """Runs before each call of a tool, and may raise an exception to prevent the call."""
@@ -50,7 +52,7 @@ _SESSION_HEADER = "mcp-session-id"
 _ACCEPTED_TYPES = "application/json, text/event-stream"
 
 # The SDK sends each message in the context of its sender.
-_current_request: ContextVar[_Request | None] = ContextVar("agentraft_mcp_request", default=None)
+_current_request: ContextVar[McpRequest | None] = ContextVar("agentraft_mcp_request", default=None)
 _lost_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -70,7 +72,8 @@ def unsent_failure() -> Disconnected:
     return _disconnected(ConnectionRefusedError("the session with the MCP server has ended"))
 
 
-def _broken_failure() -> Disconnected:
+def broken_failure() -> Disconnected:
+    """Return the failure of a request whose session has ended before its reply was delivered."""
     return _disconnected(ConnectionResetError("the connection closed before the reply"))
 
 
@@ -85,11 +88,17 @@ def _is_closed(session: Any) -> bool:
     return bool(getattr(getattr(session, "_dispatcher", None), "_closed", False))
 
 
-class _Request:
-    """One request of a session, with the outcome of its HTTP request if it has one."""
+class McpRequest:
+    """One request of a session, with the outcome of its HTTP request if it has one.
+
+    Attributes:
+        response: The HTTP response, or None.
+        has_own_error: Whether the server or its tool has answered with an error.
+    """
 
     def __init__(self, session: Any, method: str) -> None:
         self.response: Any = None
+        self.has_own_error = False
         self._network_error: Exception | None = None
         self._session = session
         self._method = method
@@ -99,18 +108,21 @@ class _Request:
         """Send the request, and count it as a write if it may have run a tool."""
         is_call = self._method == "tools/call"
         if is_call and (check := before_mcp_call.get()):
-            check()
+            check(self)
         count_writes(int(is_call))
         try:
             with assigned(_current_request, self):
-                return await send()
+                result = await send()
         except (Exception, asyncio.CancelledError) as error:
             failure = self._explain(error)
+            self.has_own_error = failure is None and isinstance(error, Exception)
             if failure is not None:
                 if is_call and self._was_refused(failure):
                     count_writes(-1)
                 self._report(error, failure)
             raise
+        self.has_own_error = bool(getattr(result, "is_error", False))
+        return result
 
     def note_network_error(self, error: Exception) -> None:
         """Note an error of the HTTP client, after which the SDK ends the session."""
@@ -145,12 +157,12 @@ class _Request:
         if isinstance(error, asyncio.CancelledError):
             # A network error of one request cancels the other requests of its session.
             is_cut_off = not is_session_usable(self._session)
-            return _broken_failure() if is_cut_off else None
+            return broken_failure() if is_cut_off else None
         code = getattr(error, "code", None)
         if code == _REQUEST_TIMEOUT:
             return TimeoutError(f"the MCP server did not answer {self._method} in time")
         if code == _CONNECTION_CLOSED and self._is_local(error):
-            return _broken_failure()
+            return broken_failure()
         return None
 
     def _explain_status(self) -> Exception:
@@ -201,7 +213,7 @@ def _hook_session(module: ModuleType) -> None:
 async def _observe(session: Any, method: str, send: Callable[[], Awaitable[Any]]) -> Any:
     if running_step.get() is None:
         return await send()
-    return await _Request(session, method).run(send)
+    return await McpRequest(session, method).run(send)
 
 
 def _hook_http(httpx: ModuleType) -> None:

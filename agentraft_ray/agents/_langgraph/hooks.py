@@ -74,6 +74,14 @@ def install_hooks() -> None:
         invoke = functools.partial(_call, run_async, self, args)
         return await run_tool(run, self, invoke, tool_input, options)
 
+    _wrap_error_handler()
+    Pregel.stream = graph
+    Pregel.astream = async_graph
+    BaseTool.run = tool
+    BaseTool.arun = async_tool
+
+
+def _wrap_error_handler() -> None:
     handle_error = tool_module._handle_tool_error
 
     @functools.wraps(handle_error)
@@ -82,10 +90,6 @@ def install_hooks() -> None:
         return handle_error(error, **options)
 
     tool_module._handle_tool_error = note_error
-    Pregel.stream = graph
-    Pregel.astream = async_graph
-    BaseTool.run = tool
-    BaseTool.arun = async_tool
 
 
 def _current_run() -> GraphRun | None:
