@@ -288,36 +288,30 @@ async def test_vote_is_verified_with_the_calls_of_a_winning_sample() -> None:
     assert await Client(store).trace(TASK.id, "step") == (call,)
 
 
-async def test_effect_that_finishes_during_verification_is_verified_too() -> None:
-    started, may_finish, finished = asyncio.Event(), asyncio.Event(), asyncio.Event()
-    statuses: list[str] = []
+async def test_effect_that_the_step_has_left_running_is_verified_too() -> None:
+    started, may_finish = asyncio.Event(), asyncio.Event()
 
     async def pay() -> str:
         started.set()
         await may_finish.wait()
         return "receipt"
 
-    class Slow(Verifier):
-        async def verify(self, request: VerifyInput) -> VerificationResult:
-            statuses.append(request.calls[0].status)
-            may_finish.set()
-            await finished.wait()
-            return VerificationResult.ok()
-
     async def step(ctx: StepContext) -> str:
         payment = asyncio.ensure_future(ctx.once("pay", pay))
         await started.wait()
         payment.cancel()
+        asyncio.get_running_loop().call_later(0.05, may_finish.set)
         return "done"
 
-    def on_event(event: Event) -> None:
-        if event.detail == "effect pay succeeded":
-            finished.set()
+    statuses: list[str] = []
 
-    assert (
-        await run_with_answers(coordinator_for(step, verifier=Slow(), on_event=on_event))
-    ).success
-    assert statuses == ["unknown", "succeeded"]
+    class Noting(Verifier):
+        async def verify(self, request: VerifyInput) -> VerificationResult:
+            statuses.append(request.calls[0].status)
+            return VerificationResult.ok()
+
+    assert (await run_with_answers(coordinator_for(step, verifier=Noting()))).success
+    assert statuses == ["succeeded"]
 
 
 async def test_log_validation_rejects_commit_whose_calls_were_altered() -> None:
