@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from pydantic_ai import Agent, RunContext, Tool
@@ -50,8 +51,13 @@ def make_tool(kit: Kit, name: str) -> Tool[Any]:
 
 
 def make_toolset(kit: Kit) -> Any:
-    toolset = pydantic_toolset(kit.mcp_url)
-    return toolset.approval_required(lambda ctx, tool, args: kit.needs_approval(tool.name))
+    # Like `requires_approval`, this asks before the call. `approval_required()` asks inside it.
+    async def prepare(ctx: RunContext[Any], tools: list[Any]) -> list[Any]:
+        return [
+            replace(it, kind="unapproved") if kit.needs_approval(it.name) else it for it in tools
+        ]
+
+    return pydantic_toolset(kit.mcp_url).prepared(prepare)
 
 
 def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent[Any, str]]:
