@@ -37,6 +37,7 @@ from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import by_name, normalized
+from agentraft_ray.agents._mcp import run_with_mcp_rules
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
@@ -96,6 +97,7 @@ class AgentToolCall:
         is_approved: Whether a human has approved the call, which makes it an effect.
         is_agent: Whether the tool only runs an agent whose own tools pass through the adapter.
         is_for_model: False if the application's own code receives the result.
+        is_mcp: Whether the tool is known to do nothing but call an MCP server.
     """
 
     name: str
@@ -107,6 +109,7 @@ class AgentToolCall:
     is_approved: bool = False
     is_agent: bool = False
     is_for_model: bool = True
+    is_mcp: bool = False
 
     @property
     def normalized(self) -> dict[str, Any]:
@@ -275,6 +278,9 @@ class AgentRun:
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
+        work = functools.partial(
+            run_with_mcp_rules, self.journal, work, ToolFailed, always_calls=call.is_mcp
+        )
         gate = self.journal.gate
         declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import functools
 import json
+import sys
 import types
 import typing
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
@@ -49,6 +50,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
 from agentraft_ray._values.readable import as_json
+from agentraft_ray._worker.effects.mcp_requests import is_session_usable, unsent_failure
 from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -57,6 +59,7 @@ from agentraft_ray.agents._agent_run import (
     ToolPaused,
     running_agent,
 )
+from agentraft_ray.agents._mcp import suspend_for
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call
@@ -250,6 +253,8 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Wrap the agent's tools."""
+        if _contains_lost_session(toolset):
+            toolset = toolset.visit_and_replace(_replace_lost_session)
         return _RecordedTools(toolset, self.run)
 
     async def wrap_model_request(
@@ -296,6 +301,9 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools of the next model request."""
+        if _contains_lost_session(self.wrapped):
+            # An exception would be replaced by the error that the session raises as it closes.
+            await suspend_for(self.run.journal, unsent_failure())
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
         self.run.note_tools(tools)
         return tools
@@ -321,20 +329,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             for method in _CHANGES_OF_THE_RUN:
                 setattr(ctx, method, functools.partial(self._reject_change, name, method))
 
-        async def work() -> Any:
-            try:
-                return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-            except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
-                kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
-                # The tool has handled the cause, but the outcome of an effect depends on it.
-                is_effect = self.run.journal.scope.is_effect
-                cause = (error.__cause__ or error.__context__) if is_effect else None
-                raise kind(getattr(error, "message", str(error))) from cause
-            except exceptions.ApprovalRequired as error:
-                raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
-            except exceptions.CallDeferred as error:
-                return _Deferred(_as_json_data(error.metadata), error.kind)
-
+        work = functools.partial(self._work, call, tool_args, ctx, tool)
         try:
             result = await self.run.run_tool(call, work)
         except _Retry as error:
@@ -347,8 +342,62 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             raise exceptions.CallDeferred(result.metadata, kind=result.kind)
         return result
 
+    async def _work(
+        self,
+        call: AgentToolCall,
+        tool_args: dict[str, Any],
+        ctx: RunContext[Any],
+        tool: ToolsetTool[Any],
+    ) -> Any:
+        """Run a tool, and convert the framework's exceptions to the adapter's."""
+        if _contains_lost_session(self.wrapped):
+            raise unsent_failure()
+        try:
+            return await self.wrapped.call_tool(call.name, tool_args, ctx, tool)
+        except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
+            if _contains_lost_session(self.wrapped) and call.tool is None:
+                raise ToolFailed(
+                    str(error)
+                ) from unsent_failure()  # Another call has ended the session.
+            kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
+            # The tool has handled the cause, but the outcome of an effect depends on it.
+            is_effect = self.run.journal.scope.is_effect
+            cause = (error.__cause__ or error.__context__) if is_effect else None
+            raise kind(getattr(error, "message", str(error))) from cause
+        except exceptions.ApprovalRequired as error:
+            raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
+        except exceptions.CallDeferred as error:
+            return _Deferred(_as_json_data(error.metadata), error.kind)
+
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")
+
+
+def _contains_lost_session(toolset: AbstractToolset[Any]) -> bool:
+    leaves: list[AbstractToolset[Any]] = []
+    toolset.apply(leaves.append)
+    return any(map(_has_lost_session, leaves))
+
+
+def _has_lost_session(toolset: Any) -> bool:
+    """Return True for an MCP toolset whose session has ended while a run or the user holds it."""
+    module = sys.modules.get("pydantic_ai.mcp")  # It needs an extra.
+    if module is None or not isinstance(toolset, module.MCPToolset):
+        return False
+    if not toolset.is_running or getattr(toolset, "_exit_stack", None) is None:
+        return False  # It connects when it is first used.
+    return not (toolset.client.is_connected() and is_session_usable(toolset.client.session))
+
+
+def _replace_lost_session(toolset: Any) -> Any:
+    """Return an unconnected copy of a toolset that has lost its session, and others unchanged."""
+    if not _has_lost_session(toolset):
+        return toolset
+    own = copy.copy(toolset)
+    own.client = toolset.client.new()
+    vars(own).pop("_enter_lock", None)
+    vars(own).update(_running_count=0, _exit_stack=None)
+    return own
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import json
 import weakref
@@ -31,7 +32,11 @@ from strands.middleware import (
     ToolResultEvent,
 )
 from strands.types.agent import Limits
-from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
+from strands.types.exceptions import (
+    ContextWindowOverflowException,
+    EventLoopException,
+    ToolProviderException,
+)
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
@@ -41,6 +46,7 @@ from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._values.readable import as_json
+from agentraft_ray._worker.effects.mcp_requests import unsent_failure
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray.agents._adapter import step_function
@@ -206,7 +212,9 @@ class _Hooks:
     def close(self) -> None:
         """Release the agents' tool providers, such as MCP clients."""
         for agent in self._agents:
-            agent.cleanup()
+            # A broken session raises its error again, although the step has already handled it.
+            with contextlib.suppress(ToolProviderException):
+                agent.cleanup()
 
     async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
         """Ask a human about an interrupt, and return the content block that resumes it."""
@@ -344,6 +352,8 @@ class _Hooks:
         if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
+            elif _has_lost_session(context.tool):
+                error = unsent_failure()
             raise ToolFailed(text_of(result["content"]) or as_json(result["content"])) from error
         del result["toolUseId"]
         match result:
@@ -375,6 +385,12 @@ def _check_agent(agent: Agent) -> None:
                 "run's log and again in each replay. Pass the history as messages=, and use "
                 "ordinary tools."
             )
+
+
+def _has_lost_session(tool: Any) -> bool:
+    """Return True for an MCP tool whose session has ended. No public method has this state."""
+    is_active = getattr(getattr(tool, "mcp_client", None), "_is_session_active", None)
+    return is_active is not None and not is_active()
 
 
 def _state_of(agent: Any) -> object:

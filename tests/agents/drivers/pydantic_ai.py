@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from pydantic_ai import Agent, RunContext, Tool
@@ -18,6 +19,7 @@ from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.agents.mcp_agents import pydantic_toolset
 from tests.conformance.agents import Kit, State, ToolError
 
 
@@ -48,6 +50,16 @@ def make_tool(kit: Kit, name: str) -> Tool[Any]:
     return Tool(use, name=name, requires_approval=kit.needs_approval(name))
 
 
+def make_toolset(kit: Kit) -> Any:
+    # Like `requires_approval`, this asks before the call. `approval_required()` asks inside it.
+    async def prepare(ctx: RunContext[Any], tools: list[Any]) -> list[Any]:
+        return [
+            replace(it, kind="unapproved") if kit.needs_approval(it.name) else it for it in tools
+        ]
+
+    return pydantic_toolset(kit.mcp_url).prepared(prepare)
+
+
 def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent[Any, str]]:
     """Return the agent at `depth`, followed by its sub-agents."""
 
@@ -67,6 +79,7 @@ def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent
             name=f"agent{depth}",
             instructions=instructions,
             tools=tools,
+            toolsets=[make_toolset(kit)] if kit.mcp_url else [],
             capabilities=capabilities + ([ProcessEventStream(drain)] if kit.streamed else []),
         ),
         *inner,
