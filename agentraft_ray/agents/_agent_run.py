@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import functools
 import re
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn, get_type_hints
 
@@ -18,7 +20,7 @@ from pydantic import PydanticUserError, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._prompts.inputs import with_loaded_files
-from agentraft_ray._prompts.retries import describe_rejection
+from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
@@ -61,6 +63,9 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 _FILE_TEXT = re.compile(r"""(?:^|["\[=]|[:,] )File\((?:'(?:/|\w+://)|<[\d,]+ bytes>)""")
 
 Work = Callable[[], Awaitable[Any]]
+
+# The agent that has the turn, and the scope in which it runs. Its tools inherit this value.
+_turn: ContextVar[tuple[Scope | None, str]] = ContextVar("agentraft_turn", default=(None, ""))
 
 
 class ToolFailed(ToolReport):
@@ -196,6 +201,15 @@ class AgentRun:
         """Whether the adapter wraps the tools of the agent in the current scope."""
         return bool(self._listed[self.journal.scope])
 
+    def note_turn(self, agent: str) -> None:
+        """Note the name of the agent that makes the next calls of the current task."""
+        _turn.set((self.journal.scope, agent))
+
+    def find_agent_name(self) -> str:
+        """Return the name of the agent to which the calling code belongs, or ""."""
+        scope, agent = _turn.get()
+        return agent if scope is self.journal.scope else ""
+
     def auxiliary_scope(self, *identity: bytes) -> Scope:
         """Return a new scope for which `mark_auxiliary` was called."""
         scope = self.journal.scope.child(*identity)
@@ -223,11 +237,15 @@ class AgentRun:
         if feedback[0] < 0 and not (self.journal.replay.rejected_calls or self.ctx.task.parent):
             return prompt
         effects = await self.journal.host.run(self.journal.history.show_earlier(is_replayed=False))
-        hint = describe_rejection(feedback[1])
+        hint = describe_rejection(feedback[1], self.read_draft())
         hint = f"{describe_effects(effects)}\n\n{hint}" if effects else hint
         if isinstance(prompt, list) and prompt and isinstance(prompt[0], str):
             return [f"{prompt[0]}\n\n{hint}", *prompt[1:]]
         return f"{prompt}\n\n{hint}" if isinstance(prompt, str) else prompt
+
+    def read_draft(self) -> str | None:
+        """Return the output that a reviewer's note is about, if the run lacks the reply itself."""
+        return read_noted_output(self.ctx)
 
     # --- tool calls ---
 
@@ -316,6 +334,9 @@ class AgentRun:
         identity = call.name.encode(), digest_of(call.arguments)
         scope = self.auxiliary_scope(b"tool", *identity)
         work = functools.partial(self._reporting, work)
+        began = time.perf_counter()
+        agent = label(self.find_agent_name())
+        body = None
         if not is_effect and (call.is_agent or call.name in (self.options.stateful or ())):
             body = self.auxiliary_scope(b"tool body", *identity)
             work = await self._run_again(call, body, work, passthrough)
@@ -337,10 +358,16 @@ class AgentRun:
             lambda: by_name(call.arguments),
             shown_part,
             call.received,
+            agent=agent,
+            body=b"" if body is None else body.path,
         )
         # An effect adds itself to the trace.
         spec = CallSpec(
-            name=trace.name, fn=packed, passthrough=passthrough, trace=None if is_effect else trace
+            name=trace.name,
+            fn=packed,
+            passthrough=passthrough,
+            trace=None if is_effect else trace,
+            began=began,
         )
         return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
 

@@ -137,7 +137,8 @@ def openai_agents(
         auto_previous_response_id: Whether each request refers to the previous response instead of
             repeating the conversation.
         on_stream: If set, the agent runs in streaming mode, and this sync or async function
-            receives each event, also in a replay.
+            receives each event while it arrives. Streamed text is unverified, and a retry or a
+            replay streams it again.
         session: Not supported.
         conversation_id: Not supported.
 
@@ -414,6 +415,7 @@ def _wrap_tool_listing() -> None:
         run = agent_of_step()
         if not isinstance(run, _Run):
             return await get_all_tools(agent, *args, **kwargs)
+        run.note_turn(agent.name)
         if agent.mcp_servers:
             servers = [await run.servers.connect(server) for server in agent.mcp_servers]
             agent = copy.copy(agent)

@@ -140,8 +140,8 @@ def pydantic_ai(
         metadata: The metadata of the run.
         toolsets: Additional toolsets.
         capabilities: Additional capabilities.
-        event_stream_handler: A handler for events. It receives a response's events when that
-            response is recorded, and again in a replay.
+        event_stream_handler: A handler that receives events while they arrive. Streamed text is
+            unverified, and a retry or a replay streams it again.
 
     Raises:
         InvalidConfig: `agent` is not an agent, a tool name is unknown, `deps` is given without
@@ -236,6 +236,10 @@ class _Deferred:
     kind: str
 
 
+def _get_name(ctx: RunContext[Any]) -> str:
+    return (ctx.agent and ctx.agent.name) or ""
+
+
 @dataclass
 class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
     """The capability that passes an agent's tool calls and approvals to `run`."""
@@ -252,6 +256,13 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
         if _contains_lost_session(toolset):
             toolset = toolset.visit_and_replace(_replace_lost_session)
         return _RecordedTools(toolset, self.run)
+
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: Any, handler: Any
+    ) -> Any:
+        """Note which agent calls its model."""
+        self.run.note_turn(_get_name(ctx))
+        return await handler(request_context)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
@@ -301,6 +312,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool."""
+        self.run.note_turn(_get_name(ctx))
         leaves: list[AbstractToolset[Any]] = []
         self.wrapped.apply(leaves.append)
         call = AgentToolCall(

@@ -33,7 +33,14 @@ WireData = Json | list[Json]
 
 It has no headers.
 """
-Send = Callable[[Json], Awaitable[WireData]]
+
+
+class Send(Protocol):
+    """The function that makes a recorded call. `on_event` receives each event as it arrives."""
+
+    def __call__(
+        self, body: Json, on_event: Callable[[Json], None] | None = None, /
+    ) -> Awaitable[WireData]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +57,7 @@ class ModelRequest:
         is_streamed: Whether the response is a stream of events.
         is_async: Whether the caller awaits the call. Otherwise it blocks its thread.
         service_tier: The requested tier, such as "priority".
+        is_readable: False if the response has no usage in a known format, so the cost is unknown.
     """
 
     provider: str
@@ -61,6 +69,7 @@ class ModelRequest:
     is_streamed: bool
     is_async: bool
     service_tier: str | None = None
+    is_readable: bool = True
 
     @property
     def is_conversation(self) -> bool:
@@ -68,10 +77,18 @@ class ModelRequest:
         return self.wire not in (None, "decisions")
 
 
+class LiveResponse(Protocol):
+    """A response that is still arriving. `LiveStream` implements it."""
+
+    relayed: int
+
+
 class ModelRecorder(Protocol):
     """A function that decides the response to each request. Set it in `current_recorder`."""
 
-    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
+    async def __call__(
+        self, request: ModelRequest, send: Send, /
+    ) -> WireData | LiveResponse | None:
         """Return the data of the response, or None to leave the request alone.
 
         `await send(body)` makes the call with `request.body` or a changed copy, and returns the
@@ -79,7 +96,7 @@ class ModelRecorder(Protocol):
         The call is signed and metered as usual. It raises the HTTP client's errors,
         `ErrorResponse` for an error status, and `OutputRejected` for an incomplete response. Data
         that is returned without `send` costs nothing. Besides conversations, only embeddings and
-        decisions can be supplied.
+        decisions can be supplied. A `LiveStream` lets the caller read before `send` has returned.
 
         The recorder runs in the caller's task or thread, and its exceptions reach the caller. An
         `ErrorResponse` reaches it as a response. Unless `request.is_async`, the recorder must block
@@ -194,6 +211,7 @@ class Exchange:
         data: The latest body, or the events so far if `is_recorded` is set.
         stream: The reader of the stream, while that is open.
         events: The number of events so far.
+        on_event: A function that receives each event, or None.
     """
 
     def __init__(self, request: ModelRequest, *, is_recorded: bool = False) -> None:
@@ -204,6 +222,7 @@ class Exchange:
         self._permit: CallPermit | None = None
         self._response: ModelResponse | None = None
         self.events = 0
+        self.on_event: Callable[[Json], None] | None = None
         self._is_closed = False
         self._closing = threading.RLock()
 
@@ -260,6 +279,8 @@ class Exchange:
             self.events += 1
             if isinstance(self.data, list):
                 self.data.append(event)
+            if self.on_event is not None:
+                self.on_event(event)
 
     def finish(self) -> None:
         """End the call, and raise an exception if its response is incomplete."""

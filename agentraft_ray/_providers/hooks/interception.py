@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -23,9 +23,17 @@ from agentraft_ray._providers.hooks.exchange import (
     is_observed,
     request_counter,
 )
-from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS, model_request, with_body
+from agentraft_ray._providers.hooks.live_streams import LiveStream
+from agentraft_ray._providers.hooks.model_apis import (
+    PATH_ENDINGS,
+    find_provider,
+    is_api_path,
+    model_request,
+    with_body,
+)
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.echoed_keys import find_keys
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import AgentRaftError
 
@@ -57,6 +65,9 @@ class HttpCall(ABC):
         """Return the description of the request, or None unless it is a paid call of a model."""
         if not _may_be_observed(self.method, self.url):
             return None
+        is_known = self.url.partition("?")[0].endswith(PATH_ENDINGS)
+        if not is_known and find_provider(self.url, self.headers) is None:
+            return None
         body = body_of(self.content, inherited(current_recorder))
         return model_request(self.url, self.headers, body, is_async=self.is_async)
 
@@ -80,6 +91,10 @@ class HttpCall(ABC):
     def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
         """Return a response of the library, without sending the request."""
 
+    @abstractmethod
+    def supply_live(self, headers: dict[str, str], stream: LiveStream) -> Any:
+        """Return a successful response of the library, whose body is `stream`."""
+
 
 class _Sending(NamedTuple):
     library: type[HttpCall]
@@ -96,7 +111,7 @@ def is_of_interest(method: str, url: str) -> bool:
 
 
 def _may_be_observed(method: str, url: str) -> bool:
-    is_candidate = url.partition("?")[0].endswith(PATH_ENDINGS) and method.upper() == "POST"
+    is_candidate = method.upper() == "POST" and is_api_path(url)
     return is_candidate and not _is_covered() and is_observed()
 
 
@@ -111,12 +126,13 @@ async def intercept(call: HttpCall) -> Any:
         await _send(call, is_for_model=_is_covered())
         return call.response
 
-    async def send(body: Json) -> WireData:
+    async def send(body: Json, on_event: Callable[[Json], None] | None = None) -> WireData:
         sent = request
         if body is not request.body:
             sent, url = with_body(request, call.url, body)
             call.change(url, json.dumps(sent.body).encode())
         exchange = Exchange(sent, is_recorded=True)
+        exchange.on_event = on_event
         await _exchange(call, exchange)
         if exchange.response is not None and exchange.response.error is not None:
             raise exchange.response.error
@@ -133,13 +149,12 @@ async def intercept(call: HttpCall) -> Any:
         if data is None:
             await _exchange(call, Exchange(request))
             return call.response
-    if isinstance(data, list):
+    if isinstance(data, list | LiveStream):
         codec = codec_of(request)
-        return call.supply(
-            200,
-            {**call.response_headers, "content-type": codec.content_type},
-            codec.encode_all(data),
-        )
+        headers = {**call.response_headers, "content-type": codec.content_type}
+        if isinstance(data, LiveStream):
+            return call.supply_live(headers, data)
+        return call.supply(200, headers, codec.encode_all(data))
     return call.supply(
         200,
         {**call.response_headers, "content-type": "application/json"},
@@ -175,7 +190,8 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
             if not 200 <= status < 300:
                 exchange.refused(status)
                 if exchange.is_recorded:
-                    raise ErrorResponse(request, status, headers, await call.read())  # noqa: TRY301
+                    keys = find_keys(call.headers)
+                    raise ErrorResponse(request, status, headers, await call.read(), keys)  # noqa: TRY301
             elif request.is_streamed:
                 call.tap(StreamTap(exchange, lambda: _raising(request)))
                 if exchange.is_recorded:

@@ -66,6 +66,7 @@ class TraceSpec:
 
     Attributes:
         kind: The kind of call.
+        agent: See `CallDetails`, also for `body`.
         name: The name in the trace and in events. It must not contain arguments.
         arguments: Returns the arguments by parameter name. It is called before the function runs,
             and not in a replay.
@@ -73,6 +74,7 @@ class TraceSpec:
             the same.
         received: Returns the validated arguments and defaults, by which rules find the call.
         remote_calls: Returns the calls that a service made inside this call, after it has ended.
+        conversation: See `CallDetails`, also for `system_id`.
     """
 
     kind: TraceKind
@@ -81,6 +83,10 @@ class TraceSpec:
     result: Callable[[Any], Any] | None = None
     received: Callable[[], Mapping[str, Any]] | None = None
     remote_calls: Callable[[], Sequence[TracedCall]] = tuple
+    agent: str = ""
+    body: bytes = b""
+    conversation: bytes = b""
+    system_id: str = ""
 
     def digests(self, key: bytes) -> dict[str, bytes] | None:
         """Return the digest of each argument in `received`, or None if they are not known."""

@@ -11,21 +11,25 @@ from agentraft_ray._prompts.retries import describe_rejection
 from agentraft_ray._providers.callers import is_incomplete_allowed
 from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
+from agentraft_ray._providers.hooks.live_streams import LiveStream, Recording
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.delivery import IDLE_TICK_S
 from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope, agent_step
 from agentraft_ray._worker.step_journal import StepJournal, journal_of
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
-from agentraft_ray.agents._recorded.calls import invoke, label, reject
+from agentraft_ray.agents._recorded.calls import invoke, label, reject, restart
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.hints import (
     describe_effects,
+    find_rejected_reply,
     is_one_conversation,
     rejected_openings,
 )
@@ -61,8 +65,14 @@ class RunningAgent(Protocol):
     def records_tools(self) -> bool:
         """Whether the tool results in the calling code's requests are already in the trace."""
 
+    def find_agent_name(self) -> str:
+        """Return the name of the agent to which the calling code belongs, or ""."""
+
     def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send."""
+
+    def read_draft(self) -> str | None:
+        """Return the output that a reviewer's note is about, or None."""
 
 
 current_agent: ContextVar[RunningAgent | None] = ContextVar("agentraft_agent", default=None)
@@ -101,9 +111,10 @@ class StepRecorder:
         self._matcher = Matcher(self._journal)
         self._task: list[str] | None = None  # The first user message of an adapter's agent.
         self._takes_hint: bool | None = None
+        self._streams: set[Recording] = set()
         self._has_warned = self._has_seen_model = False
 
-    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
+    async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | LiveStream | None:
         """Return the recorded or live response, or None if an enclosing call covers the request."""
         if not _in_caller(self.is_responsible):
             if _in_caller(current_meter.get) is None:
@@ -125,10 +136,40 @@ class StepRecorder:
             prompt = RecordedPrompt(admitted, self._conversations.cache)
         if agent is not None and agent.is_main and self._task is None:
             self._task = prompt.texts("user")[:1]
-        scope = self._journal.scope.path
+        # A broken stream restarts the step, which would interrupt an effect.
+        if request.is_streamed and agent is not None and not self._journal.scope.is_in_effect:
+            return await self._stream(prompt, send)
+        return await self._record(prompt, send)
+
+    async def _record(
+        self, prompt: RecordedPrompt, send: Send, stream: LiveStream | None = None
+    ) -> WireData:
+        agent = agent_of_step()
         root = None if agent is None else agent.root.path
-        with self._conversations.entered(prompt, scope, root) as position:
-            return await self._converse(prompt, position, send)
+        with self._conversations.entered(prompt, self._journal.scope.path, root) as position:
+            return await self._converse(prompt, position, send, stream)
+
+    async def _stream(self, prompt: RecordedPrompt, send: Send) -> WireData | LiveStream:
+        """Record a call in another task or thread, so that its caller can read the events."""
+        stream = LiveStream(prompt.request)
+        host = self._journal.host
+
+        async def record() -> WireData:
+            try:
+                return await self._record(prompt, send, stream)
+            except Exception as error:
+                if stream.relayed:
+                    await restart(self._journal, error)
+                raise
+
+        recording: Recording
+        if prompt.request.is_async:
+            recording = host.detach(record())
+        else:
+            recording = host.threads.beside(lambda: run_blocking(record()))
+        self._streams.add(recording)
+        recording.add_done_callback(self._streams.discard)
+        return await stream.open(recording)
 
     def is_responsible(self) -> bool:
         """Return False in a child run or a guard's rule."""
@@ -138,6 +179,8 @@ class StepRecorder:
         """End the recording of a function that has returned."""
         # The function may have caught a refusal, whose abort is still scheduled on the host's loop.
         await self._journal.host.run(self._journal.execution.sleep(0))
+        while self._streams:  # The function has abandoned a stream, whose reply is still paid.
+            await self._journal.host.run(self._journal.execution.sleep(IDLE_TICK_S))
         await self._journal.host.run(self._matcher.finish())
         if self._is_cost_known():
             return
@@ -210,14 +253,16 @@ class StepRecorder:
             self._meter.replayed(request, _interpreted(request, data))
         return data
 
-    async def _converse(self, prompt: RecordedPrompt, position: Position, send: Send) -> WireData:
+    async def _converse(
+        self, prompt: RecordedPrompt, position: Position, send: Send, stream: LiveStream | None
+    ) -> WireData:
         request = prompt.request
         execution = self._journal.execution
         identity = prompt.identity
         scope = await self._journal.host.run(
             self._matcher.scope_for(self._journal.scope, identity, position)
         )
-        position.path = scope.path
+        position.set_path(scope.path)
         live: ModelResponse | None = None
         hints = [] if execution.has_result(scope.path) else await self._new_hints(prompt, position)
 
@@ -225,7 +270,8 @@ class StepRecorder:
             nonlocal live
             # A conversation that the provider stores already has the earlier hints.
             earlier = [] if prompt.previous_id else position.hints
-            data = await send(prompt.with_hints([*earlier, *hints]))
+            body = prompt.with_hints([*earlier, *hints])
+            data = await (send(body) if stream is None else _relay(send, body, stream, scope))
             live = _checked(request, data)
             return StoredCall(
                 response=_packed(data),
@@ -244,12 +290,16 @@ class StepRecorder:
             return {"content": response.text, "tool_calls": calls}
 
         messages = _described(_new_messages(prompt, position, hints), self._ctx.task)
+        agent = agent_of_step()
         trace = TraceSpec(
             "model",
             _name_of(request),
             lambda: {"messages": messages},
             shown,
+            agent="" if agent is None else label(agent.find_agent_name()),
             remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
+            conversation=position.conversation if self._is_main(prompt) else b"",
+            system_id=position.system_id,
         )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
@@ -266,6 +316,15 @@ class StepRecorder:
         execution.reply = encode_output(response.text)  # A parse error rejects this text.
         return data
 
+    def _is_main(self, prompt: RecordedPrompt) -> bool:
+        """Return True unless the request is that of an adapter's tool, guardrail or helper."""
+        if (agent := agent_of_step()) is None:
+            return True
+        # Another task without tools is that of a helper, such as an output validator.
+        is_in_node = self._journal.scope is not agent.root
+        is_own = is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
+        return agent.is_main and is_own
+
     async def _new_hints(self, prompt: RecordedPrompt, position: Position) -> list[Hint]:
         """Return the message that tells the model about a rejection and about earlier effects."""
         journal = self._journal
@@ -280,7 +339,10 @@ class StepRecorder:
             texts += [describe_effects(effects)] if effects else []
         if journal.feedback and await self._needs_hint(prompt, position, *journal.feedback):
             attempt = journal.feedback[0]
-            texts.append(describe_rejection(journal.feedback[1]))
+            draft = await find_rejected_reply(journal, position.system_id)
+            if draft is None and agent is not None:
+                draft = agent.read_draft()
+            texts.append(describe_rejection(journal.feedback[1], draft))
         return [Hint(after, attempt, "\n\n".join(texts))] if texts else []
 
     async def _needs_hint(
@@ -290,10 +352,8 @@ class StepRecorder:
             hint in text for text in (*prompt.instructions, *prompt.texts("system", "user"))
         ):
             return False
-        if (agent := agent_of_step()) is not None:
-            # Another task without tools is that of a helper, such as an output validator.
-            is_in_node = self._journal.scope is not agent.root
-            return is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
+        if agent_of_step() is not None:
+            return self._is_main(prompt)
         if self._takes_hint is None:
             openings = await rejected_openings(self._journal)
             # A fork has the reviewer's note, but not the rejected calls.
@@ -320,6 +380,17 @@ class StepRecorder:
         return result
 
 
+async def _relay(send: Send, body: Json, stream: LiveStream, scope: Scope) -> WireData:
+    """Send a request, and pass its events to `stream`."""
+    stream.start_response()
+    try:
+        return await send(body, stream.relay)
+    finally:
+        # The caller cannot take events back, so after an outage the whole step starts again.
+        if stream.relayed:
+            scope.is_sequential = False
+
+
 def _in_caller(read: Callable[[], T]) -> T:
     submitter = blocked_submitter()
     return read() if submitter is None else submitter.run(read)
@@ -340,7 +411,7 @@ def _problem_with(request: ModelRequest) -> str | None:
     if request.wire is None and "embed" not in request.operation.lower():
         return f"the operation {request.operation}. Move it to another step"
     for option in ("background", "conversation"):
-        if request.wire == "openai_responses" and body.get(option):
+        if request.wire in ("openai_responses", "interactions") and body.get(option):
             return f"a request with {option}=, whose state is at the provider. Remove the option"
     if not body:
         return "a request whose body is a file or not JSON. Pass the bytes of a JSON object"
