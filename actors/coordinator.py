@@ -440,7 +440,8 @@ class CoordinatorActor(ControlledActor):
         Args:
             definitions: The identities of the pipelines whose runs are adopted.
             coordinators: See `take_over`.
-            run_ids: The runs to consider. None means all open runs.
+            run_ids: The runs to consider. None means all open runs, and an empty list announces
+                that these releases have started.
             with_rows: Whether to also adopt batch rows and child runs.
 
         Returns:

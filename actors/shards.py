@@ -129,7 +129,7 @@ class ShardWatch:
         """Adopt the runs of this shard that have work and no owner. See `OrphanFinder`."""
         self._shards = shards
         if not run_ids:
-            self._replace_retired(pipelines)
+            self._replace_retired(pipelines, is_start=run_ids is not None)
 
         def is_wanted(run_id: str, _: RunMeta) -> bool:
             return shard_of(run_id, shards) == self._index and (with_rows or is_single_run(run_id))
@@ -138,14 +138,18 @@ class ShardWatch:
             pipelines, is_wanted, run_ids=run_ids, list_leases=self._leases_of
         )
 
-    def _replace_retired(self, pipelines: Sequence[LoadedPipeline]) -> None:
-        """Note a scan, and hand its pipelines the waiting runs of releases that no longer scan."""
+    def _replace_retired(self, pipelines: Sequence[LoadedPipeline], *, is_start: bool) -> None:
+        """Note a scan, and hand its pipelines the waiting runs of releases that no longer scan.
+
+        A release that starts receives the waiting runs of all others.
+        """
         now = time.monotonic()
         previous = min((self._scanned_at.get(it.identity, now) for it in pipelines), default=now)
         self._scanned_at |= {it.identity: now for it in pipelines}
 
         def is_retired(old: LoadedPipeline) -> bool:
-            return self._scanned_at.get(old.identity, -math.inf) < previous - self._lease_ttl_s
+            scanned_at = self._scanned_at.get(old.identity, -math.inf)
+            return is_start or scanned_at < previous - self._lease_ttl_s
 
         for successor in pipelines:
             self._manager.hand_over(successor, is_retired)

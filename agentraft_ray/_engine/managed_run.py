@@ -181,6 +181,7 @@ class ManagedRun(ActiveRun, Generic[P]):
             sent, in order.
         is_reported: Whether all followers have been notified of the current wait.
         is_suspended: Whether the run is being released until `resume`.
+        successor: The pipeline with which the run continues once it has been unloaded.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
         rewound_at: The length of the log when a loss of records was detected, or 0.
@@ -198,6 +199,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         "listeners",
         "rewound_at",
         "stopping",
+        "successor",
     )
     hosted: P
 
@@ -222,6 +224,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         self.lapses = self.rewound_at = 0
         self.is_reported = self.is_suspended = False
         self.joining: list[Follower] = []
+        self.successor: P | None = None
         self.stopping: list[asyncio.Task[None]] = []
 
     @property
@@ -259,7 +262,7 @@ class UnloadedRun(msgspec.Struct, Generic[P]):
         is_single = list(run.followers.values()) == [False]
         notified = next(iter(run.followers)) if is_single else dict(run.followers)
         return cls(
-            run.hosted,
+            run.successor or run.hosted,
             run.context,
             notified,
             log.token.epoch,

@@ -655,7 +655,7 @@ def fail_attempt(
 ) -> None:
     """Record an attempt that produced no output. The step is retried if it has retries left."""
     journal = run.state.of(attempt.step).journal
-    has_model_failed = journal is not None and journal.has_model_failed
+    has_model_failed = journal is not None and not journal.failed_model_calls.isdisjoint(causes)
     is_permanent = cause is FailureCause.NON_RETRYABLE and has_model_failed
     if is_permanent and calls.find_draft(run.state, attempt.step):
         # The quoted draft may have made the prompt too long, so the retry omits it.

@@ -69,6 +69,7 @@ class Journal:
             a call's path, which identifies the call within the step.
         effects: The finished and unfinished effects and child runs of the step, by path.
         answers: The answers that have not been delivered to the step yet, by question id.
+        unread: The texts of the step's own questions among them that it must not skip silently.
         answered: The question's id and the log position of each answer by a human since the last
             `rewind`, by the id of its decision.
         started: The attempt that has started each effect, by id.
@@ -77,18 +78,19 @@ class Journal:
         retried_at: The log position of the latest retry that may make different calls than the
             attempt before it, or -1.
         has_progressed: Whether a call has succeeded since that retry.
-        has_model_failed: Whether a model call has failed since that retry.
+        failed_model_calls: The paths of the model calls that have failed since that retry.
     """
 
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
     effects: dict[bytes, _EffectUse] = field(default_factory=dict)
     answers: dict[bytes, str] = field(default_factory=dict)
+    unread: dict[bytes, str] = field(default_factory=dict)
     answered: dict[str, tuple[bytes, int]] = field(default_factory=dict)
     started: dict[bytes, int] = field(default_factory=dict)
     acknowledged: dict[bytes, CallStage] = field(default_factory=dict)
     retried_at: int = -1
     has_progressed: bool = False
-    has_model_failed: bool = False
+    failed_model_calls: frozenset[bytes] = frozenset()
 
     def __bool__(self) -> bool:
         return bool(self.outcomes or self.effects or self.answers)
@@ -116,7 +118,8 @@ class Journal:
             has_succeeded = record.output is not None and record.error is None
             conversation = b""
             if record.details is not None and record.details.kind == "model":
-                self.has_model_failed |= record.error is not None
+                if record.error is not None:
+                    self.failed_model_calls |= {record.path}
                 if has_succeeded:
                     conversation = record.details.conversation
             self.outcomes.pop(record.path, None)
@@ -124,6 +127,7 @@ class Journal:
                 position, record.is_pinned, record.stage == "cancelled", entry, conversation
             )
             self.answers.pop(record.id, None)
+            self.unread.pop(record.id, None)
             self.has_progressed |= has_succeeded
 
     def _remove(self, effect_id: bytes) -> None:
@@ -141,7 +145,7 @@ class Journal:
             self.outcomes.pop(path, None)
         self.retried_at = position
         self.has_progressed = False
-        self.has_model_failed = False
+        self.failed_model_calls = frozenset()
 
     def rewind(self, position: int) -> None:
         """Discard the call outcomes after the last side effect, so that a retry repeats them.
@@ -161,6 +165,7 @@ class Journal:
         self.forget(later, position)
         self.answers = self.clarifications()
         self.answered = {}
+        self.unread = {}
 
     def find_last_model_call(self) -> tuple[bytes, ...]:
         """Return the paths of an agent's last model call and of all later calls.
@@ -187,6 +192,10 @@ class Journal:
         uses = self.effects.values()
         last = max((use.position for use in uses if use.id not in children), default=-1)
         return {use.id for use in uses if use.position < last}
+
+    def list_unread(self) -> tuple[tuple[bytes, str, str], ...]:
+        """Return the value of `Replay.unread`."""
+        return tuple((key, text, self.answers[key]) for key, text in self.unread.items())
 
     def clarifications(self) -> dict[bytes, str]:
         """Return the meanings of unclear answers, which hold until the step is committed."""

@@ -17,10 +17,17 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray._protocol.records import ExperimentScope, HumanDecision, Note, Rerun, TaskRecord
+from agentraft_ray._protocol.records import (
+    ExperimentScope,
+    HumanDecision,
+    Note,
+    Rerun,
+    TaskRecord,
+    Wait,
+)
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
@@ -30,7 +37,7 @@ from agentraft_ray.checkpoint._log.lineage import allow_effects
 from agentraft_ray.checkpoint._log.notices import Notice, Notices
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
-from agentraft_ray.errors import AgentRaftError, RunNotFound
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunNotFound
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.taxonomy import FREE, Cost
@@ -322,7 +329,8 @@ class ChildRuns:
         coordinator = wrapped.coordinator.result()
         work = self._running.get(run_id)
         if work is None or work.done():
-            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, child, mode))
+            driving = _drive_or_wait(coordinator, child, mode)
+            work = self._running[run_id] = asyncio.ensure_future(driving)
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
         with waits_for_run(), coordinator.connection.notices.listening(on_notice, run_id):
@@ -391,6 +399,25 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
     if decisions or child.has_extras:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
+
+
+async def _drive_or_wait(
+    coordinator: _Coordinator, child: ChildRequest, mode: ChildMode
+) -> RunResult:
+    """Run a child, or report it as waiting if this release of its pipeline cannot continue it.
+
+    The parent must not mistake that for a failure, because another release can continue both.
+    """
+    try:
+        return await _drive(coordinator, child, mode)
+    except FingerprintMismatch as error:
+        if is_batch_run(child.run_id):
+            raise
+        result = await coordinator.result(child.run_id)
+        result.status = "waiting"
+        result.waits = (Wait("outage", error=type(error).__name__, message=str(error)),)
+        result.waiting_for = (str(result.waits[0]),)
+        return result
 
 
 async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode) -> RunResult:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 
@@ -13,6 +14,9 @@ import uvicorn
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 __all__ = ["main", "write_reply"]
+
+# A run fails if its model repeats a draft that a reviewer has rejected.
+_DAYS = (f"within {days} days" for days in itertools.count(2))
 
 
 def write_reply(request: ProviderRequest) -> Reply:
@@ -26,7 +30,9 @@ def write_reply(request: ProviderRequest) -> Reply:
     is_retry = "\n" in request.user[found.end() :]
     greeting = f"Dear {found[1]}" if is_retry else "Hello"
     remedy = "refund your order" if "refund" in request.user else "put this right"
-    return Reply(text=f"{greeting}, we are sorry. We will {remedy} today.", delay_s=1)
+    is_reviewed = "A person refused" in request.user or "REJECTED ANSWER" in request.user
+    days = next(_DAYS) if is_reviewed else "today"
+    return Reply(text=f"{greeting}, we are sorry. We will {remedy} {days}.", delay_s=1)
 
 
 async def serve(model: str | None, port: int) -> None:

@@ -1,6 +1,7 @@
 """The FastAPI application. Any number of replicas can share one store.
 
-It has no authentication, so add your own before you expose it.
+Its page is for your staff, who see verdicts, notes and errors. It has no authentication, so add
+your own before you expose it.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ async def stream_events(
     task_id: str, last_event_id: Annotated[str | None, Header()] = None
 ) -> AsyncIterator[ServerSentEvent]:
     """Stream a task's events. A browser that reconnects receives those that it has missed."""
-    async for event in coordinator.follow(task_id, after=last_event_id):
+    async for event in coordinator.follow(task_id, after=last_event_id or None):
         yield ServerSentEvent(data=event.to_dict(), id=event.id, retry=1000)
 
 

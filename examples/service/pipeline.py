@@ -41,7 +41,9 @@ draft = llm("Write a short reply to {customer}, whose problem is: {summarize}", 
 pipeline = Pipeline(
     [
         Step("summarize", summarize, verifier=is_short),
-        Step("draft", draft, verifier=[greets_customer, is_short], needs_approval=True),
+        Step(
+            "draft", draft, verifier=[greets_customer, is_short], needs_approval=True, max_retries=9
+        ),
         Step("send", send, verifier=is_short),
     ],
     name="support-replies",

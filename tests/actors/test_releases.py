@@ -34,10 +34,10 @@ def define_release(
     return client.host(Pipeline(steps, "letters"))
 
 
-async def scan(client: Client, compiled: CompiledPipeline) -> None:
+async def scan(client: Client, compiled: CompiledPipeline, *, is_start: bool = False) -> None:
     [coordinator] = client.coordinator_clients
     await coordinator.register(compiled.identity, compiled.definition)
-    assert await coordinator.call("adopt", [compiled.identity], 1, None, False)
+    assert await coordinator.call("adopt", [compiled.identity], 1, [] if is_start else None, False)
 
 
 async def finish(client: Client, *scanning: CompiledPipeline) -> object:
@@ -97,6 +97,18 @@ async def test_release_that_still_scans_keeps_its_run(start: Start) -> None:
     new = define_release(client, "new")
     await scan(client, new)
     assert await finish(client, new, old) == "old"
+
+
+async def test_release_that_starts_last_receives_run(start: Start) -> None:
+    client = await (await start()).client()
+    old = define_release(client, "old")
+    await client.run(old, "r", until_waiting=True)
+    await scan(client, old)
+    steps = [*old.pipeline.steps, Step("file", lambda ctx: "undone")]
+    await scan(client, client.host(Pipeline(steps, "letters")), is_start=True)
+    restored = define_release(client, "restored")
+    await scan(client, restored, is_start=True)
+    assert await finish(client, restored) == "restored"
 
 
 async def test_refused_run_returns_to_its_release_once(start: Start) -> None:

@@ -161,6 +161,8 @@ def test_one_command_serves_page_without_key(deployment: Deployment, driver: Any
     driver.get(f"http://127.0.0.1:{port}/")
     page.click("#ticket button")
     page.wait_for_text(REPLY)
+    page.click("#reject")
+    page.wait_for_text("within 2 days")
     page.js("document.querySelector('#review input').value = 'Offer a refund.'")
     page.click("#reject")
     page.wait_for_text("We will refund")

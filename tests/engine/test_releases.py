@@ -26,7 +26,9 @@ from agentraft_ray import (
 )
 from agentraft_ray._protocol.records import Record, StepCommitted
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.errors import FingerprintMismatch, RunIdConflict
+from agentraft_ray._worker.journal.recording import TraceSpec
+from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray.errors import CallFailed, FingerprintMismatch, RunIdConflict
 
 TASK = Task("Write a letter", id="r")
 LONGER = "plan write redact send"
@@ -285,6 +287,87 @@ async def test_child_runs_continue_without_running_again(service: Service) -> No
     assert (await new.resume("r")).success
     assert service.ran == ["look", "write", "send"]
     assert await read_judges(new, wait.children[-1][0]) == {"write": "old", "send": "new"}
+
+
+def release_with_child(service: Service, steps: str, **write: Any) -> Coordinator:
+    """Return a release whose only step has a child run, and a fallback for its failure."""
+    options = {"write": {"needs_approval": True, **write}}
+    child = Pipeline(
+        [Step(it, service.run_step, **options.get(it, {})) for it in steps.split()], "c"
+    )
+
+    async def delegate(ctx: StepContext) -> str:
+        try:
+            return str(await ctx.run(child))
+        except CallFailed:
+            return "fallback"
+
+    return wrap(Pipeline([delegate], "parent"), store=service.store, verifier=RulesVerifier())
+
+
+@pytest.mark.parametrize(
+    ("steps", "write", "ran"),
+    [
+        ("write send file", {}, "write send file"),
+        ("write send", {"goal": "Be brief"}, "write send"),
+    ],
+)
+async def test_release_continues_open_child(
+    service: Service, steps: str, write: dict[str, Any], ran: str
+) -> None:
+    [wait] = (await release_with_child(service, "write send").run(TASK)).waits
+    new = release_with_child(service, steps, **write)
+    await new.accept("r", "delegate", wait_id=wait.id)
+    assert (await new.resume("r")).success
+    assert service.ran == ran.split()
+
+
+@pytest.mark.parametrize(
+    ("steps", "write", "loss"),
+    [("write", {"verifier": is_polite}, "'send' was removed"), ("write send", {}, "is_polite")],
+)
+async def test_parent_of_refused_child_waits_for_other_release(
+    service: Service, steps: str, write: dict[str, Any], loss: str
+) -> None:
+    original = release_with_child(service, "write send", verifier=is_polite)
+    [wait] = (await original.run(TASK)).waits
+    other = release_with_child(service, steps, **write)
+    await other.accept("r", "delegate", wait_id=wait.id)
+    [reason] = (await other.resume("r")).waiting_for
+    assert loss in reason
+    assert (await original.resume("r")).output == "The send of attempt 0."
+    assert service.ran == ["write", "send"]
+
+
+@pytest.mark.parametrize("is_approval", [False, True])
+@pytest.mark.parametrize(("decision", "paid"), [("fail", []), ("continue", [200])])
+async def test_release_that_skips_an_answer_asks_before_it_acts(
+    service: Service, is_approval: bool, decision: str, paid: list[int]
+) -> None:
+    bank: list[int] = []
+
+    def release(limit: int) -> Coordinator:
+        async def refund(ctx: StepContext) -> str:
+            journal = journal_of(ctx)
+            approves = TraceSpec("effect", "pay", dict) if is_approval else None
+            if limit < 200:
+                ask = journal.question(journal.scope, "Pay?", ("yes", "no"), approves=approves)
+                if await ask == "no":
+                    return "declined"
+            await ctx.once("pay", bank.append, 200)
+            return "paid"
+
+        return wrap(Pipeline([refund], "refunds"), store=service.store, verifier=RulesVerifier())
+
+    await release(100).run(TASK)
+    new = release(500)
+    await new.answer("r", "no")
+    [reason] = (await new.resume("r")).waiting_for
+    assert "no longer asks 'Pay?'" in reason
+    assert bank == []
+    await new.answer("r", decision)
+    assert (await new.resume("r")).success is bool(paid)
+    assert bank == paid
 
 
 async def test_batch_row_needs_its_own_plan(service: Service) -> None:

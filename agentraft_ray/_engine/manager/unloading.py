@@ -50,6 +50,9 @@ class RunUnloader(Generic[P]):
         """Queue a run for unloading if it waits for a human, and unload the oldest such run."""
         if not self._can_unload(run):
             return
+        if run.successor is not None:
+            self._unload(run)
+            return
         self._latest[run.run_id] = None
         if len(self._latest) > self._max_loaded:
             run_id = next(iter(self._latest))
@@ -65,15 +68,12 @@ class RunUnloader(Generic[P]):
         """
         held = self._held
         is_replaced = {successor.identity: False}
-        pipelines = {run_id: run.hosted for run_id, run in held.active.items()}
+        pipelines = {run_id: run.successor or run.hosted for run_id, run in held.active.items()}
         pipelines |= {run_id: run.hosted for run_id, run in held.unloaded.items()}
         for run_id, old in pipelines.items():
             if old.identity not in is_replaced:
-                is_replaced[old.identity] = (
-                    is_retired(old)
-                    and successor.plan.is_release_of(old.plan)
-                    and not successor.plan.find_losses(old.plan)
-                )
+                is_release = successor.plan.is_release_of(old.plan)
+                is_replaced[old.identity] = is_release and is_retired(old)
             # A run that the successor has refused has returned to its own release, and stays there.
             was_refused = held.successors.get(run_id) == successor.identity
             is_due = is_replaced[old.identity] and is_single_run(run_id) and not was_refused
@@ -82,16 +82,18 @@ class RunUnloader(Generic[P]):
 
     def _replace_pipeline(self, run_id: str, hosted: P) -> bool:
         """Give a run another pipeline if it is waiting, and return True if it was."""
-        run = self._held.active.get(run_id)
-        if run is not None and self._can_unload(run):
-            self._unload(run)
-        elif run is not None and _waits_for_timer(run):
+        if (unloaded := self._held.unloaded.get(run_id)) is not None:
+            unloaded.hosted = hosted
+            return True
+        run = self._held.active[run_id]
+        if _waits_for_timer(run):
             self._restorer.restart(run_id, hosted)
             return True
-        unloaded = self._held.unloaded.get(run_id)
-        if unloaded is not None:
-            unloaded.hosted = hosted
-        return unloaded is not None
+        if not run.state.parked or not waits_only_for_humans(run.state.parked):
+            return False
+        run.successor = hosted
+        self.offer(run)
+        return True
 
     def _can_unload(self, run: ManagedRun[P]) -> bool:
         machine = run.machine

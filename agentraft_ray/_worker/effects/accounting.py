@@ -148,6 +148,7 @@ class Accounting:
             return True
         for check in self._history.preconditions:
             await check(self._scope)
+        await self._execution.ask_about_skipped_answers(self._scope)
         return False
 
     async def ask_if_undone(self) -> None:

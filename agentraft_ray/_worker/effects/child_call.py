@@ -24,7 +24,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo, HumanDecision, Rerun
 from agentraft_ray._result import EFFECTS_NOTE, RunResult
-from agentraft_ray._util.identity import child_record_id
+from agentraft_ray._util.identity import child_record_id, is_batch_run
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.child_runs import (
@@ -205,7 +205,9 @@ class ChildCall(StepCall):
             return False
         old = earlier.child or self._child.info
         new = self._child.info
-        is_open = earlier.stage == "began" and earlier.path == self.scope.path
+        # The path changes with the child's steps, which only a batch must keep.
+        is_same = earlier.path == self.scope.path or not is_batch_run(self.ctx.run_id)
+        is_open = earlier.stage == "began" and is_same
         return is_open and (old.parent, old.attempt) == (new.parent, new.attempt)
 
     async def _perform(self) -> CallOutcome:

@@ -233,6 +233,7 @@ class Execution:
         self.outage_timeout_s = outage_timeout_s
         self._max_outage_wait_s = min(limits._outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
+        self._unread = {key: (text, answer) for key, text, answer in replay.unread}
         # Calls in progress, with the number of tasks that work on each.
         self._open: dict[Scope, int] = {}
         self._running: set[Scope] = set()  # calls whose function is running
@@ -789,6 +790,7 @@ class Execution:
 
     async def answer(self, scope: Scope, question_id: bytes, question: Question) -> str:
         """Return the answer to a question, or suspend the step if there is none yet."""
+        self._unread.pop(question_id, None)
         status: QuestionStatus = await self.request(AskQuestion(question_id, question))
         if status.answer is None:
             await self.wait_outside(scope, Pause())
@@ -815,6 +817,17 @@ class Execution:
                 on_asked(question_id := repeat_id(question_id, answer))
                 problem = plain_text(f" ({answer!r:.100} is not valid: {error})")
                 asked = replace(question, text=question.text + problem)
+
+    async def ask_about_skipped_answers(self, scope: Scope) -> None:
+        """Ask a human before a new effect, if edited code no longer asks an answered question."""
+        await self.wait_while_active(lambda: bool(self._unread))
+        for question_id, (text, answer) in list(self._unread.items()):
+            risk = (
+                f"The step is about to act, but no longer asks {text!r:.500}. That question was "
+                f"answered with {answer!r:.500}."
+            )
+            await self.ask_to_continue(scope, (b"skipped answer", question_id), risk)
+            self._unread.pop(question_id, None)
 
     async def ask_to_continue(self, scope: Scope, about: Iterable[bytes], risk: str) -> None:
         """Ask a human whether to continue despite a risk that no list of effects describes."""

@@ -117,6 +117,8 @@ class History:
         self._output: str | None = None
         self._last_error: str | None = None
         self._is_final = False
+        self._has_draft = False  # A model that fails for good then gets one try without the draft.
+        self._model_errors: set[str] = set()
 
     # --- step code ---
 
@@ -266,6 +268,8 @@ class History:
                     self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
             case CallsForgotten() if self.trace.has_returned:  # The output rests on a lost reply.
                 self._forget_lost_replies()
+            case CallRecorded(name="model") if record.error is not None:
+                self._model_errors.update(TOKEN.findall(record.error.message))
             case CallRecorded(kind="run", stage="interrupted"):
                 self.stopped_children.add(record.name)
             case CallRecorded(stage="shown"):
@@ -301,12 +305,17 @@ class History:
         ):
             self._last_error, self._is_final = None, False
         if isinstance(record, RolledBack | AttemptRejected):
+            self._has_draft = True
             self._hint = record.hint if isinstance(record, AttemptRejected) else ""
 
     def _failed(self, record: AttemptFailed) -> None:
         previous, self._last_error = self._last_error, record.message
         self._is_final = "final error" in record.message and "run.1." not in record.message
         tokens = set(TOKEN.findall(record.message))
+        if self._is_final and self._has_draft and not tokens.isdisjoint(self._model_errors):
+            self._is_final = self._has_draft = False
+            self._rewind()
+            return
         last_request = max(self.trace.requested.values(), default=-1)
 
         def is_mentioned(entry: _Entry) -> bool:
