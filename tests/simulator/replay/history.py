@@ -89,9 +89,15 @@ class History:
     Args:
         fail: Reports a broken rule, with details.
         durable: The tokens that are in the logs.
+        has_plain_child: Returns whether a child run has a history that `is_plain`.
     """
 
-    def __init__(self, fail: Callable[[str, str], None], durable: set[str]) -> None:
+    def __init__(
+        self,
+        fail: Callable[[str, str], None],
+        durable: set[str],
+        has_plain_child: Callable[[], bool],
+    ) -> None:
         self.trace = Trace()
         self.has_retried = False
         self.stopped_children: set[str] = set()
@@ -100,6 +106,7 @@ class History:
         self.lost: set[str] = set()  # the effects whose reply is lost, until they are settled
         self._fail = fail
         self._durable = durable
+        self._has_plain_child = has_plain_child
         self._ticks = count()
         self._entries: dict[Key, _Entry] = {}
         self._discarded: dict[Key, str] = {}  # outcomes that must not be replayed
@@ -298,8 +305,10 @@ class History:
             case AttemptRejected():
                 self._rewind()
                 self._release_only_child()
+                self._release_plain_children()
             case RunReopened(steps=(_, *_)):
                 self._rewind()
+                self._release_plain_children()
         if isinstance(record, RolledBack | AttemptRejected) or (
             isinstance(record, RunReopened) and record.steps
         ):
@@ -383,6 +392,21 @@ class History:
         children = [key for key, item in self._entries.items() if item.request.kind == "child"]
         if len(current := [key for key in children if key in self.trace.requested]) == 1:
             del self._entries[current[0]]
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the step has only made plain calls."""
+        return bool(self._entries) and all(
+            it.request.kind == "call" for it in self._entries.values()
+        )
+
+    def _release_plain_children(self) -> None:
+        """Allow other outcomes for plain children after the last effect, which run again."""
+        once = [it for it in self._entries.values() if it.request.runs_once]
+        last_effect = max((it.tick for it in once if it.request.kind != "child"), default=-1)
+        for entry in once if self._has_plain_child() else ():
+            if entry.tick > last_effect:
+                del self._entries[entry.request.key]
 
     def _protected(self) -> Callable[[_Entry], bool]:
         """Return a predicate that selects the entries up to the last effect, or beside one."""

@@ -146,8 +146,11 @@ class World:
     def history(self, run: str) -> History:
         """Return the history of a run's last step."""
         if run not in self._histories:
-            self._histories[run] = History(self.fail, self._durable)
+            self._histories[run] = History(self.fail, self._durable, self._has_plain_child)
         return self._histories[run]
+
+    def _has_plain_child(self) -> bool:
+        return any(history.is_plain for run, history in self._histories.items() if run != _RUN)
 
     def excuse_parent(self, step: Interpreter) -> None:
         """Allow timeouts after a child's outage, which at first counts toward the parent's time."""
