@@ -73,13 +73,18 @@ lint: $(DEV) ## Check style, docstrings and formatting
 test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
 	@$(TIER) -m slow $(ARGS)
 
-test-all: test test-slow test-newest-python test-agents test-dojo test-aibrix test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
+test-all: test test-slow test-newest-python test-newest-mcp test-agents test-dojo test-aibrix test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
 
 test-newest-python: ## Run test-core on Python 3.14
 	@$(MAKE) --no-print-directory test-core PYTHON=python3.14 VENV=.venv-python3.14
+
+# Strands requires an older mcp, so this release cannot be in constraints.txt.
+test-newest-mcp: $(DEV) ## Test MCP tools on mcp 2.4
+	@.ci/install $(VENV)/bin/python --no-deps --upgrade --target build/mcp mcp==2.4.1 mcp-types==2.4.1
+	@PYTHONPATH=$(CURDIR)/build/mcp $(PYTEST) tests/agents/test_mcp.py -k "not strands" $(ARGS)
 
 test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a Ray job
 	@$(PYTEST) tests/release $(ARGS)

@@ -22,6 +22,7 @@ jobs:
       matrix:
         target: # the rest of `make test-all`, and two short campaigns
           - test-newest-python
+          - test-newest-mcp
           - test-agents
           - test-dojo
           - test-aibrix
