@@ -6,6 +6,7 @@ framework's hooks to an `AgentRun`.
 
 from __future__ import annotations
 
+import difflib
 import functools
 import re
 import time
@@ -173,7 +174,7 @@ class AgentRun:
         self.codec = ResultCodec()
         self.waits_for_outage = options.on_outage == "wait"
         self._guard = options.guard or Guard()
-        self._unmatched = set(options.remote_effects)
+        self._unmatched = set(options.named_effects)
         self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
         self._auxiliary: set[Scope] = set()
         self._replayed_whole: dict[Scope, str] = {}
@@ -330,7 +331,7 @@ class AgentRun:
         """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
         is_effect = self._declaration(call) is not None or self._is_named_effect(call)
         if not is_effect:
-            self._check_guard_names(call.name)
+            self._check_effect_names(call.name)
         identity = call.name.encode(), digest_of(call.arguments)
         scope = self.auxiliary_scope(b"tool", *identity)
         work = functools.partial(self._reporting, work)
@@ -456,16 +457,26 @@ class AgentRun:
             )
         return call.name in self.options.named_effects or (call.is_approved and not call.is_agent)
 
-    def _check_guard_names(self, tool: str) -> None:
-        """Fail the step if `tool` might be a guarded tool whose name the guard misspells."""
+    def _check_effect_names(self, tool: str) -> None:
+        """Fail the step if `tool` might be an effect whose name the user has misspelled."""
         guard = self._guard
-        if self._unmatched and not guard.shadow and tool not in guard.unguarded:
+        if not self._unmatched or tool in guard.unguarded:
+            return
+        guarded = self._unmatched & self.options.remote_effects
+        if guarded and not guard.shadow:
             self.reject(
                 f"The tool {tool!r} did not run, because the guard's effects "
-                f"{sorted(self._unmatched)} are not among the agent's known tools and may be "
+                f"{sorted(guarded)} are not among the agent's known tools and may be "
                 "misspelled. Correct these names. If those tools appear only later, list the "
                 f"others in Guard(unguarded=[{tool!r}, ...])."
             )
+        for name in sorted(self._unmatched - guarded):
+            if tool.endswith(name) or difflib.get_close_matches(name, [tool], cutoff=0.8):
+                self.reject(
+                    f"The tool {tool!r} did not run, because it resembles the effect {name!r}, "
+                    "which is not among the agent's known tools. Use the name that the model "
+                    f"sees. If that tool appears only later, pass Guard(unguarded=[{tool!r}])."
+                )
 
     # --- the end of the attempt ---
 

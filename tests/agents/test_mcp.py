@@ -12,6 +12,7 @@ from mcp import Client, MCPError
 from mcp.server.mcpserver.exceptions import ToolError
 
 from agentraft_ray import Guard, RunResult, Step, Task, recorded
+from agentraft_ray.errors import InvalidConfig
 from tests.agents.drivers import FRAMEWORKS
 from tests.agents.mcp_agents import connected, openai_server, stdio_server
 from tests.agents.mcp_bank import BALANCE, PAY, Bank, open_bank
@@ -69,6 +70,16 @@ async def test_lost_reply_of_an_effect_asks_a_human(
     # A network error cancels the code around a plain client, which costs a retry.
     result = await run(step, answer, max_errors=int(framework == "recorded"))
     assert (result.output, bank.payments) == ("paid, 100 euros", [5])
+
+
+@each_adapter
+async def test_misspelled_effect_does_not_run_as_a_read(bank: Bank, framework: str) -> None:
+    try:
+        problem = (await run(await bank.step(framework, [PAY], effects=["paay"]))).error
+    except InvalidConfig as error:  # The adapter knows all tools in advance.
+        problem = str(error)
+    assert "'paay'" in problem
+    assert bank.payments == []
 
 
 @each_adapter

@@ -3,7 +3,7 @@
 Before a new effect or child run, and before it returns, a step asks about each earlier effect that
 no current step has performed, received or shown to its model. A model may repeat even an effect
 that it has seen, so a similar call needs a human too. So does an effect whose reply is still lost
-when the step returns. See decision record 0141.
+before a new effect or when the step returns. See decision record 0141.
 """
 
 from __future__ import annotations
@@ -98,9 +98,14 @@ class NewCall(NamedTuple):
         record = effect.record
         if self.is_child or record.kind != "effect":
             return False
-        others = record.details.entities if record.details else ()
-        is_apart = self.entities and others and {*self.entities}.isdisjoint(others)
-        return record.name == self.once_name or (record.public_name == self.name and not is_apart)
+        is_same_function = record.public_name == self.name and not self.is_apart(effect)
+        return record.name == self.once_name or is_same_function
+
+    def is_apart(self, effect: StartedEffect) -> bool:
+        """Return True if the call and an effect both have entities, and share none."""
+        details = effect.record.details
+        others = details.entities if details else ()
+        return bool(self.entities and others) and {*self.entities}.isdisjoint(others)
 
     def equals(self, effect: StartedEffect) -> bool:
         """Return True for a call of the same function with the same arguments."""
@@ -144,7 +149,7 @@ class Accounting:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
         await self._history.await_stops()
         await self._history.refresh_if_stale()
-        if await self._unaccounted() or await self._undecided():
+        if await self._unaccounted() or await self._undecided() or await self._lost_replies():
             return True
         for check in self._history.preconditions:
             await check(self._scope)
@@ -205,7 +210,7 @@ class Accounting:
         may_act = any(known.id in self._catalog.unfinished for known in unaccounted)
         if unaccounted and (may_act or await self._undecided()):
             await history.await_requests(self._scope.path)
-        if not await self._ask():
+        if not await self._ask() and not await self._ask_about_lost_reply():
             for known in await self._unaccounted():
                 await history.waive(known)
 
@@ -385,9 +390,9 @@ class Accounting:
     async def _ask_about_lost_reply(self) -> bool:
         """Ask whether an effect with a lost reply has happened, or return False if none is left.
 
-        The step's output rests on the error that it has received in place of the reply. So the
-        journal forgets that error, and the next execution continues at the effect, with its result
-        or by running it again.
+        The step's output or new call rests on the error that it has received in place of the
+        reply. So the journal forgets that error, and the next execution continues at the effect,
+        with its result or by running it again.
         """
         history = self._history
         lost = await self._lost_replies()
@@ -431,7 +436,17 @@ class Accounting:
             for effect in await self._catalog.effects_of(known)
             if effect.action.status == "unknown" and effect.record.kind == "effect"
             if _has_lost_reply(effect.record, is_covered=history.is_covered(known))
+            if self._call is None or self._may_replace(known, effect)
         ]
+
+    def _may_replace(self, known: KnownEffect, effect: StartedEffect) -> bool:
+        """Return True if the new call may be the step's reaction to an effect's error."""
+        call = self._call
+        assert call is not None
+        record = effect.record
+        if known.id == call.id or call.is_apart(effect) or self._scope.is_in_effect:
+            return False
+        return record.error is not None and record.is_delivered and not known.is_child
 
     def _counterpart(self, effects: Sequence[StartedEffect]) -> StartedEffect | None:
         """Return the effect that is closest to the call, unless a human has compared one."""
@@ -526,7 +541,8 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
         return status == "succeeded"
     error = record.error.message if record.error else record.details and record.details.error
     is_own = ref.lineage == history.catalog.lineage
-    question = unknown_effect_question(record.name, error or "", None if is_own else ref)
+    reason = (error or "").partition("; caused by ")[0]  # The log has the causes.
+    question = unknown_effect_question(record.name, reason, None if is_own else ref)
     return await history.execution.answer(scope, _question_id(history, ref), question) != "no"
 
 

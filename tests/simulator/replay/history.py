@@ -124,6 +124,7 @@ class History:
         self._output: str | None = None
         self._last_error: str | None = None
         self._is_final = False
+        self._has_forgotten = False
         self._has_draft = False  # A model that fails for good then gets one try without the draft.
         self._model_errors: set[str] = set()
 
@@ -133,6 +134,10 @@ class History:
         """Start a new execution."""
         if self._is_final:
             self._fail("final errors are not retried", "the step runs again")
+        if self._has_forgotten:  # Parallel calls have ended between that retry and the suspension.
+            self._has_forgotten = False
+            for entry in self._entries.values():
+                entry.order = None
         self.trace = Trace()
         return self.trace
 
@@ -273,8 +278,10 @@ class History:
                 self._check_effects("the step commits", due, self.waived + self.omitted)
                 if self.lost:
                     self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
-            case CallsForgotten() if self.trace.has_returned:  # The output rests on a lost reply.
+            # The output or a new effect rests on a lost reply.
+            case CallsForgotten() if self.trace.has_returned or (record.rewinds and self.lost):
                 self._forget_lost_replies()
+                self._has_forgotten = True
             case CallRecorded(name="model") if record.error is not None:
                 self._model_errors.update(TOKEN.findall(record.error.message))
             case CallRecorded(kind="run", stage="interrupted"):

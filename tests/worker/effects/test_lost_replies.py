@@ -94,16 +94,17 @@ async def test_calls_after_the_lost_reply_run_again(has_paid: bool) -> None:
     assert (result.output, reads) == ([0, "paid", 1], ["before", "after", "after"])
 
 
-async def test_effect_that_replaced_the_payment_needs_an_answer() -> None:
-    bank, vouchers = Bank(), []
+@each_truth
+async def test_no_effect_replaces_the_payment_before_the_answer(has_paid: bool) -> None:
+    bank, vouchers = Bank(has_paid=has_paid), []
 
     async def step(ctx: StepContext) -> str:
         if (status := await bank.step()(ctx)) == "not paid":
             await ctx.once("voucher", vouchers.append, 10)
         return status
 
-    result = await run_with_answers(coordinator_for(step), "yes", "continue")
-    assert (result.output, bank.payments, vouchers) == ("paid", ["88"], [10])
+    result = await run_with_answers(coordinator_for(step), bank.answer)
+    assert (result.output, bank.payments, vouchers) == ("paid", ["88"], [])
 
 
 async def test_each_lost_reply_is_asked_about_once() -> None:
