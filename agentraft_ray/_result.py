@@ -26,7 +26,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
-from agentraft_ray._protocol.waits import identify_waits
+from agentraft_ray._protocol.waits import identify_waits, list_reasons
 from agentraft_ray._util.display import cost_text, html_facts, html_table
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
@@ -218,8 +218,9 @@ class RunResult:
         is_generated: Whether any step has made a model call.
         totals: For internal use.
         waits: The entries of `waiting_for` as data, each with its `kind`, `step` and `error`. A
-            wait for a human has an `id` for `Coordinator.accept`, `reject` and `answer`, and the
-            `message` of a question. `Coordinator.output` returns the output that waits.
+            wait for a human has an `id` for `Coordinator.accept`, `reject` and `answer`. Each
+            question has its own wait, with its text as the `message`. `Coordinator.output` returns
+            the output that waits.
     """
 
     task_id: str
@@ -551,7 +552,7 @@ def status_result_of(state: RunState) -> RunResult:
         reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
         result.waits = identify_waits(state)
-        result.waiting_for = tuple(map(str, result.waits))
+        result.waiting_for = list_reasons(result.waits)
         result.error_kind = _waiting_kind({wait.kind for wait in state.parked or ()})
         result.error_fields = {
             "run_id": state.run_id,

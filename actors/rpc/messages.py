@@ -26,6 +26,7 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import TaskRecord, Wait
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._protocol.waits import list_reasons
 from agentraft_ray._result import RunResult, StepRun, status_result_of
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.notices import Notice
@@ -365,7 +366,7 @@ def result_of(
         elapsed_ms=elapsed_ms,
         error=outcome.error,
         status=outcome.status,  # type: ignore[arg-type]
-        waiting_for=tuple(map(str, outcome.waits)),
+        waiting_for=list_reasons(outcome.waits),
         waits=tuple(outcome.waits),
         verified_count=outcome.verified,
         steps_total=outcome.steps_total,

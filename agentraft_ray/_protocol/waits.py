@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -112,6 +112,19 @@ def identify_waits(state: RunState) -> tuple[Wait, ...]:
         ]
         found += identified or [wait]
     return tuple(found)
+
+
+def list_reasons(waits: Iterable[Wait]) -> tuple[str, ...]:
+    """Return the value of `RunResult.waiting_for`, in which a step's questions share one entry."""
+    joined: list[Wait] = []
+    for wait in waits:
+        last = joined[-1] if joined else None
+        is_question = last is not None and last.kind == wait.kind == "answer"
+        if last and is_question and (last.step, last.children) == (wait.step, wait.children):
+            joined[-1] = replace(last, message=f"{last.message}; {wait.message}")
+        else:
+            joined.append(wait)
+    return tuple(map(str, joined))
 
 
 def correctable(state: RunState) -> OpenWait | None:

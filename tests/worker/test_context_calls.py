@@ -463,7 +463,8 @@ async def test_ask_works_inside_a_call() -> None:
     coordinator = tools.coordinator(Step("agent", agent))
     async with asyncio.timeout(10.0):
         result = await coordinator.run(Task("t", id="r"))
-    assert result.waiting_for == ("answer:agent: Who?", "answer:agent: When?")
+    assert result.waiting_for == ("answer:agent: Who?; When?",)
+    assert [wait.message for wait in result.waits] == ["Who?", "When?"]
     await coordinator.answer("r", "I", question="Who?")
     await coordinator.answer("r", "now", question="When?")
     assert (await coordinator.resume("r")).output == ["Who?: I", "When?: now"]
