@@ -508,13 +508,16 @@ async def test_confirmed_effect_frees_the_entities_inside_it(
         assert_waits_for(await second.run(ticket("waiter")), run_id)
         if in_fork:
             await first.resume(run_id := await first.fork(run_id, "support"))
-        else:
+        elif error is KeyError:  # After a lost reply, the run is already waiting.
             await first.retry(run_id)
         for answer in ("yes", "paid"):
             await first.answer(run_id, answer)
             result = await first.resume(run_id)
-        assert result.success
         assert (await second.resume("waiter")).output == "paid"
+        for _ in range(2 if error is TimeoutError else 0):  # The inner replies are still lost.
+            await first.answer(run_id, "yes")
+            result = await first.resume(run_id)
+        assert result.success
 
 
 async def test_question_names_the_wait_that_interrupted_an_effect() -> None:
