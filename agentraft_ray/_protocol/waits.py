@@ -118,13 +118,16 @@ def list_reasons(waits: Iterable[Wait]) -> tuple[str, ...]:
     """Return the value of `RunResult.waiting_for`, in which a step's questions share one entry."""
     joined: list[Wait] = []
     for wait in waits:
-        last = joined[-1] if joined else None
-        is_question = last is not None and last.kind == wait.kind == "answer"
-        if last and is_question and (last.step, last.children) == (wait.step, wait.children):
-            joined[-1] = replace(last, message=f"{last.message}; {wait.message}")
+        if joined and _are_questions_of_one_step(joined[-1], wait):
+            joined[-1] = replace(joined[-1], message=f"{joined[-1].message}; {wait.message}")
         else:
             joined.append(wait)
     return tuple(map(str, joined))
+
+
+def _are_questions_of_one_step(first: Wait, second: Wait) -> bool:
+    is_same_step = (first.step, first.children) == (second.step, second.children)
+    return is_same_step and first.kind == second.kind == "answer"
 
 
 def correctable(state: RunState) -> OpenWait | None:

@@ -221,8 +221,8 @@ class Client(DecisionVerbs):
                 its result is read from the log.
 
         Raises:
-            FingerprintMismatch: The pipeline is no valid release of the run's pipeline, or cannot
-                read the run's outputs.
+            FingerprintMismatch: The pipeline is not a valid release of the run's pipeline, or
+                cannot read the run's outputs.
         """
         await self.logs.admitted(check_run_id(run_id))
         if not even_finished and await self.has_ended(run_id):

@@ -396,7 +396,7 @@ class Coordinator(DecisionVerbs):
         dependencies, versions and output types.
 
         Raises:
-            RunNotFound: There is no such run.
+            RunNotFound: The run does not exist.
             RunExpired: The run's log has expired.
             FingerprintMismatch: This pipeline lacks a step, check or judge that the run was
                 submitted with, or has changed a step that it has reached. The run is unchanged.
@@ -512,7 +512,7 @@ class Coordinator(DecisionVerbs):
                 missed after a reconnect.
 
         Raises:
-            RunNotFound: There is no such run.
+            RunNotFound: The run does not exist.
             InvalidConfig: `after` belongs to another run.
             LogRewound: The log ends before `after`.
         """

@@ -110,7 +110,7 @@ def without_hints(text: str) -> str:
 
 
 def without_draft(text: str) -> str:
-    """Remove the rejected answer that a hint quotes, because it is no evidence."""
+    """Remove the rejected answer that a hint quotes, because it is not evidence."""
     return _DRAFT.sub("", text)
 
 

@@ -1,4 +1,4 @@
-"""Tests that a stream handler hears a reply while it arrives, and that a broken one is no reply."""
+"""Tests that handlers receive events as they arrive, and that a broken stream is retried."""
 
 from __future__ import annotations
 

@@ -446,7 +446,7 @@ class RunRestorer(Generic[P]):
         self._held.remove_pending(run_id)
 
     def _leave_to_owner(self, pending: PendingRun[P]) -> None:
-        """End an adoption that is no longer needed. A later scan may find the run again."""
+        """Cancel an unnecessary adoption. A later scan may find the run again."""
         pending.is_released = True
         self.give_up(pending, self._held.closed_error(pending.run_id))
 
