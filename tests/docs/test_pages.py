@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -84,22 +85,45 @@ def test_navigation_lists_every_page_once() -> None:
     assert indexed == decisions, "Add the decision to docs/decisions/index.md."
 
 
-@pytest.mark.slow
-def test_llms_txt_leads_to_every_page(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the site as `make docs` does, without the docstrings, which take most of the time."""
     pytest.importorskip("zensical")
-    shutil.copytree(DOCS, tmp_path / "docs")
-    # Rendering the docstrings would take most of the time.
+    project = tmp_path_factory.mktemp("project")
+    shutil.copytree(DOCS, project / "docs")
     settings = (ROOT / "zensical.toml").read_text().partition("[project.plugins.mkdocstrings")[0]
-    (tmp_path / "zensical.toml").write_text(settings)
-    subprocess.run([sys.executable, "-m", "zensical", "build"], cwd=tmp_path, check=True)
+    (project / "zensical.toml").write_text(settings)
+    subprocess.run([sys.executable, "-m", "zensical", "build"], cwd=project, check=True)
+    site = project / "build" / "site"
+    subprocess.run([sys.executable, ROOT / ".ci" / "link_markdown.py", site], check=True)
+    return site
 
-    site = tmp_path / "build" / "site"
-    listed = re.findall(r"\]\(<(.*?)>\)", (site / "llms.txt").read_text())
-    pages = set(nav_pages(tomllib.loads(settings)["project"]["nav"]))
-    assert sorted(listed) == sorted(pages - {"decisions/index.md"})
-    for page in listed:
-        title = (DOCS / page).read_text().splitlines()[0]
-        assert title in (site / page).read_text()
+
+@pytest.mark.slow
+def test_llms_txt_describes_every_page(site: Path) -> None:
+    entries = re.findall(r"^- \[(.+)\]\(<(.+)>\): \S", (site / "llms.txt").read_text(), re.MULTILINE)
+    pages = set(nav_pages(tomllib.loads((ROOT / "zensical.toml").read_text())["project"]["nav"]))
+    assert sorted(page for _, page in entries) == sorted(pages - {"decisions/index.md"}), (
+        "Describe the page under `llmstxt.sections` in zensical.toml."
+    )
+    titles = Counter(title for title, _ in entries)
+    assert [title for title, count in titles.items() if count > 1] == []
+    for _, page in entries:
+        heading = (DOCS / page).read_text().splitlines()[0]
+        assert heading in (site / page).read_text()
+
+
+@pytest.mark.slow
+def test_markdown_pages_link_to_markdown(site: Path) -> None:
+    targets = {
+        (page.parent / target).resolve()
+        for page in site.rglob("*.md")
+        for target in re.findall(r"\]\(<([^:#>]+)[#>]", page.read_text())
+    }
+    assert site / "concepts" / "inside-a-step.md" in targets
+    assert [target for target in targets if not target.exists()] == []
+    # The design decisions are built only as HTML.
+    assert {target.parent.name for target in targets if target.suffix != ".md"} <= {"decisions"}
 
 
 def test_reference_covers_every_public_name() -> None:
