@@ -132,10 +132,13 @@ def wrap(
 
     Run one task with the coordinator's `run_sync` or `run`, and a table of tasks with its `batch`.
 
+    Most programs pass only the pipeline and a `store`. Without a store, runs are kept in memory and
+    end with the process. With one, they continue after a crash. Add a `budget` to limit their cost.
+
     `store`, `durability`, `archive`, `encryption_key`, `notify` and `cluster` select the
-    deployment. The other settings are the pipeline's policy, which has the same effect in one
-    process and on a cluster. Deployment settings that are not passed come from the `AGENTRAFT_*`
-    variables, the project's `agentraft.toml` or `pyproject.toml`, and `REDIS_URL`, in that order.
+    deployment. They usually differ between a laptop and production, so you can omit them and
+    configure the project instead, as the reference page "Settings" describes. The other arguments
+    are the pipeline's policy, which has the same effect in one process and on a cluster.
 
     Examples:
         The embedded store keeps each run on disk. If you start this program again, it returns the
@@ -151,27 +154,28 @@ def wrap(
 
     Args:
         pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
-        verifier: The verifier for every output, or its import path. The default applies rules, and
-            then the model that the environment configures, if any. As in `Step`, it may be a
-            function or a list.
+        verifier: The verifier for the outputs of all steps, or its import path. It may be a
+            function or a list, and applies in addition to each step's own verifier. The default
+            applies rules, and then the model that the environment configures, if any.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
             configured store, and to "memory" if none is configured.
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it. Child runs do not inherit it.
-        failure_threshold: The number of consecutive rejections, from at least three runs, that
-            opens a step's breaker. By default, it opens when nearly all of 60 consecutive runs
-            end the step without passing.
+        failure_threshold: The number of consecutive rejections that opens a step's circuit breaker,
+            which stops a broken step from spending money on every run. The rejections must come
+            from at least three runs. By default, the breaker opens when nearly all of 60
+            consecutive runs fail to pass the step.
         cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
-        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier
-            step that a verdict blames.
+        rollback_on_failure: Whether a run goes back to the earlier step that a verdict blames, and
+            to the last checkpoint before a retry.
         on_event: A sync or async function that receives every `Event`.
         config: An `AgentRaftConfig`. Keyword arguments override its fields.
-        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or
-            "trust-server".
+        durability: The guarantee that the store must give for each write: "fsync",
+            "replicated(n)", "memory" or "trust-server". Defaults to "fsync" for a durable store.
         archive: The directory or `s3://` URL to which finished runs are moved, or "off". Defaults
-            to `AGENTRAFT_ARCHIVE`, and for an embedded store to `archive` in its data directory if
-            the extra `archive` is installed.
+            to `AGENTRAFT_ARCHIVE`. If that is not set and the extra `archive` is installed, an
+            embedded store uses the folder `archive` in its data directory.
         on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails
             ("fail").
         outage_timeout_s: How long to keep retrying when a service used by a step or verifier is
@@ -179,27 +183,27 @@ def wrap(
             responded is retried for at most a minute, because its address may be wrong.
         budget: The limits on one run's attempts, tokens, cost and time, across crashes and resumes.
         prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and
-            negotiated rates. They override list prices for agents, verifiers and child runs. A name
-            also matches its dated versions. Changing prices does not change the pipeline's
-            fingerprint.
-        rate_limits: Limits by name, shared by all runs of this process or cluster. A provider, a
-            model, ``provider:model`` or a host matches the model calls of agents and verifiers. Any
-            name matches ``ctx.call(rate_limit=name)``.
+            negotiated rates. They override the list prices everywhere, including in verifiers and
+            child runs. A name also matches its dated versions. Prices are not part of the
+            pipeline's fingerprint, so you can change them while runs are open.
+        rate_limits: Limits that all runs of this process or cluster share. To limit the model calls
+            of agents and verifiers, use a provider, a model, ``provider:model`` or a host as the
+            key. To limit another call, pass any key as ``ctx.call(rate_limit=key)``.
         require_model: Whether to raise an error instead of a warning if only rules would verify a
             HIGH step.
-        keep_rejected: Whether to store rejected outputs for as long as their run, for
-            ``agentraft verifier train``. Otherwise the log holds only their digests. The recorded
-            replies of models are stored in either case, and often equal those outputs.
-        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
-            verifiers abstain or a step repeats a rejected output. Approving the output later
-            resumes the run in both cases.
+        keep_rejected: Whether to store rejected outputs for as long as their run.
+            `StepContext.rejection` and ``agentraft verifier train`` need them. By default, the log
+            has only their digests. This does not keep them secret, because the recorded replies of
+            models are always stored, and often equal those outputs.
+        on_undecided: What happens when the verifiers abstain, or a step repeats a rejected output.
+            "ask", the default, waits for a human, and "fail" fails the run. In both cases, the run
+            resumes if a human approves the output later.
         encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are
             encrypted (AES-GCM). Defaults to the key of the store object, and else to
             `AGENTRAFT_ENCRYPTION_KEY`. A store's first writer decides whether it is encrypted.
-        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S`,
-            `AGENTRAFT_ARCHIVE_RETENTION_S`, `AGENTRAFT_IDEMPOTENCY_TTL_S` and
-            `AGENTRAFT_BACKUP_WINDOW_S` replace the defaults, as do those settings in
-            `agentraft.toml`.
+        limits: The `Limits` on sizes, counts and retention. If `wrap` opens the store, the
+            project's settings replace the defaults of `retention_s`, `archive_retention_s`,
+            `idempotency_ttl_s` and `backup_window_s`.
         notify: Apprise URLs to notify when runs wait and when batches pause or end. Defaults to
             `AGENTRAFT_NOTIFY`. Requires the extra `notify`.
         cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has

@@ -72,8 +72,12 @@ class BaseContext:
     def rejection(self) -> Rejection | None:
         """The step's latest rejected output and its error, or None.
 
-        Errors, timeouts and crashes do not change it, so code may branch on it. It needs
-        `wrap(keep_rejected=True)`, and otherwise raises `NonRetryableError` in any attempt.
+        Use it to show a model the answer that it must correct. Only a rejection changes it, so a
+        replay after an error, a timeout or a crash sees the same value.
+
+        Raises:
+            NonRetryableError: The pipeline was wrapped without `keep_rejected=True`, so rejected
+                outputs are not stored. The first attempt raises this error too.
         """
         return None if self.host is None else self.host.rejection()
 
@@ -81,9 +85,11 @@ class BaseContext:
     def idempotency_key(self) -> str:
         """The idempotency key of the effect that is running, as `once(..., keyed=True)` passes it.
 
-        Read it in the function of a `once` or a `Guard.effect`. It is stable across crashes,
-        retries, rollbacks and forks. Another effect has another key, and so does the repetition of
-        an effect that a human has marked as undone.
+        Send it with the effect's request, so that the service can recognize a repetition. Read it
+        inside the function of a `once` or a `Guard.effect`.
+
+        Each effect has its own key, which stays the same across crashes, retries, rollbacks and
+        forks. If a human marks the effect as undone, its repetition has a new key.
 
         Raises:
             NonRetryableError: No effect is running. The step ends even if this error is caught.
@@ -98,11 +104,13 @@ class BaseContext:
     def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
         """Charge usage to the run's budget and result.
 
-        Call this inside the function that you pass to `call`, so that a replay does not charge it
-        again. Usage that is charged after the attempt has timed out or been cancelled is lost.
+        Model calls through httpx, aiohttp, requests and boto3 are charged automatically. Use this
+        method for other costs, such as a paid search. Call it inside the function that you pass to
+        `call`, so that a replay does not charge the cost again.
 
-        Model calls through httpx, aiohttp, requests and boto3 are charged automatically. A
-        report of the same number of tokens is not charged again, but can supply or raise the price.
+        If you report the same number of tokens as an automatic charge, they are counted once. Your
+        report can then supply or raise the price. Usage is lost if you report it after the attempt
+        has timed out or been cancelled.
 
         Args:
             tokens: The number of tokens.
@@ -139,12 +147,17 @@ class BaseContext:
 class StepContext(BaseContext):
     """The argument of a step function: the step's inputs and its recorded operations.
 
-    Use `call` to read from a model or service, `once` for an effect such as a payment, `ask` for a
-    question to a human, and `run` for a child run. The run's log records the outcome of each.
+    A step can be interrupted by a crash, a timeout or a question. It then runs again from the top.
+    So that it does not repeat its work, do that work through the context, which records each
+    outcome and returns it the next time. This is called replay.
 
-    After an interruption the step function runs again from the top, and recorded operations return
-    their recorded outcomes. The code between them must therefore be deterministic, given the step's
-    inputs and those outcomes.
+    - `call` reads from a model or a service.
+    - `once` performs an effect, such as a payment.
+    - `ask` puts a question to a human.
+    - `run` runs another step or pipeline.
+
+    The code between these operations must be deterministic, so that a replay requests the same
+    operations again. Use `now` and `random` for the time and for random numbers.
 
     In an `async def` step, await the operations. In a `def` step they block and return the value;
     annotate its argument as `SyncStepContext`.
@@ -166,10 +179,12 @@ class StepContext(BaseContext):
 
     Attributes:
         task: The run's task.
-        outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output
-            that is not in `after=` may block while it is loaded from the store.
+        outputs: Copies of the committed outputs of all steps that this step depends on, by step
+            name. The output of an indirect dependency may be loaded from the store when you read
+            it, which blocks.
         attempt: The number of this attempt, starting at 0.
-        hint: A reviewer's note and the three latest distinct findings, one per line, or None.
+        hint: Feedback on earlier attempts, to put into the prompt, or None. It has a reviewer's
+            note and the three latest distinct findings, one per line.
         run_id: The id of the run.
         step_name: The name of the step.
         lineage: How often a rollback has discarded this step's work, starting at 0.
@@ -224,8 +239,12 @@ class StepContext(BaseContext):
     ) -> Any:
         """Call a function and record its outcome, or return the outcome that is already recorded.
 
-        Use this for work that is safe to repeat, such as a model request or a search. The call is
-        identified by the enclosing call, its name, its arguments and its order among equal calls.
+        Use this for work that is safe to repeat, but slow, expensive or unpredictable, such as a
+        model request or a search.
+
+        A replay finds the outcome by the function's name and arguments, so pass everything that the
+        result depends on as an argument. Equal calls are told apart by their order, and by the call
+        that encloses them.
 
         Args:
             fn: A sync or async function. Its result must be a value that a step can return. In an
@@ -331,12 +350,14 @@ class StepContext(BaseContext):
     ) -> Any:
         """Perform an effect, such as a payment, once in the run.
 
-        Later requests for the same effect return the recorded outcome. If a step that runs again
-        passes other arguments, a human compares the two calls.
+        If the step runs again, it receives the recorded result, and `fn` does not run. If the step
+        now passes other arguments, that result may be wrong for them, so a human compares the two
+        calls.
 
-        The start is recorded before `fn` runs. After a crash, or an exception other than
-        `EffectNotPerformed` or a refused request, the outcome is unknown. The effect then runs
-        again only with the same key, or after a human has answered that it did not happen.
+        After a crash or an exception in `fn`, the payment may or may not have happened. A human is
+        therefore asked before `fn` runs again. To avoid that question, pass `keyed=True`, or raise
+        `EffectNotPerformed` if nothing has changed. A refused request also counts as not performed.
+        The reference page "Effects" lists all outcomes.
 
         Args:
             name: Identifies the effect across attempts, rollbacks and forks.
@@ -351,8 +372,8 @@ class StepContext(BaseContext):
             **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
 
         Returns:
-            The result of `fn`. A human who confirms an unkeyed effect whose result was lost enters
-            it. If the return annotation of `fn` allows None, that result is None.
+            The result of `fn`. If the result was lost, the human who confirms the effect enters it.
+            If the return annotation of `fn` allows None, a lost result is None instead.
 
         Raises:
             ActionBlocked: The guard blocked the effect. The name may be used again with other
@@ -414,11 +435,13 @@ class StepContext(BaseContext):
     ) -> Any:
         """Ask a human a question and return the answer.
 
-        The step is suspended when its other calls have finished, and holds no worker while it
-        waits. Answer with `Coordinator.answer`, `agentraft review`, the HTTP API or the monitor.
-        After a rejection the question is asked again, unless an effect followed it. Once a human
-        has answered and the step runs again, its questions show the earlier answers and have no
-        default.
+        The answer may take days, so the step holds no worker while it waits. It is suspended once
+        its other calls have finished, and is replayed when the answer arrives. Answer with
+        `Coordinator.answer`, `agentraft review`, the HTTP API or the monitor.
+
+        If the step's output is rejected, the retry normally asks again. It then shows the earlier
+        answers and ignores `default`, so that a timeout cannot overrule a human. The reference page
+        "Replay, calls and questions" lists the other cases.
 
         Args:
             question: The text. It is shown in full, and the answer applies to exactly this text.
@@ -475,33 +498,31 @@ class StepContext(BaseContext):
     ) -> Any:
         """Run a step or a pipeline as a child run, and return its verified output.
 
-        Use this to branch, map and loop, and list the child in `Step.children`. A child is
-        identified by its name, its inputs and its order among equal calls. It runs again if it is
-        edited, blamed or given a hint. A child that runs your code and has no effect or human's
-        value also runs again after a rollback or fork, and after a rejection unless it has called
-        a model. It then runs as a fork of the earlier child, with its effects and decisions.
+        Use this to branch, map and loop. Each child is verified and retried on its own, so one bad
+        item does not repeat the others. The child uses the parent's verifier and remaining budget.
+        If it waits for a human, the parent waits too. List the child in `Step.children`, so that a
+        batch notices when you edit it.
 
-        A child without retries left fails the run, unless the step handles the error. While the
-        child waits for a human, the parent is suspended. The child uses the parent's verifier and
-        remaining budget, and is cancelled when the parent ends.
+        When the parent runs again, a finished child is normally reused. It runs again if you edit
+        it, blame it or give it a hint, and then keeps its effects and decisions. The reference page
+        "Child runs" lists the other cases.
 
         Args:
             child: The step or pipeline.
             inputs: The child's inputs. Pass a `Task` to give the child a goal of its own.
-            name: The name with which a check blames this child, as in ``blame="read/3"``. Defaults
-                to the name of `child`. If the step runs again, the child replaces the earlier child
-                with this name, even if its inputs have changed. A second call with the same name
-                in one execution ends the step.
-            hint: Feedback for the child's last step, usually `ctx.hint`. A finished child runs
-                again with it if it has a retry or stage left, no effect and no human's value. An
-                only child receives the step's feedback by default.
+            name: The name by which a retry recognizes the child, and by which a check blames it, as
+                in ``blame="read/3"``. Use the child's subject, such as an order number. Two calls
+                with the same name in one execution end the step. Defaults to the name of `child`.
+            hint: Feedback for the child's last step, usually `ctx.hint`. If the step has only one
+                child, that child receives the step's feedback by default.
             returns: The static type of the output, against which the output is also validated.
 
         Returns:
             The output of the child's last step, as an instance of the type that it declares.
 
         Raises:
-            CallFailed: The child failed.
+            CallFailed: The child failed. If it has no retries left and the step does not handle
+                this error, the run fails.
             InvalidPipeline: The step votes.
             OutputMismatch: The output does not match `returns`.
         """

@@ -176,8 +176,9 @@ def _is_stage(names: object) -> bool:
 class Step:
     """A step of a pipeline: a function and the settings for verifying, retrying and placing it.
 
-    The output is committed only if its verifiers pass it. After a rejection, the function runs
-    again with a hint. If a check returns False, its docstring is that hint.
+    Most steps need only a name, a function and a `verifier`. The output is committed, and passed
+    to later steps, only if its verifiers pass it. After a rejection, the function runs again with a
+    hint that says what was wrong. If a check returns False, its docstring is that hint.
 
     Examples:
         >>> from agentraft_ray import Step, Task, llm, wrap
@@ -194,35 +195,39 @@ class Step:
         name: The name of the step, unique in its pipeline. It has 1 to 200 printable characters.
         fn: A sync or async function that takes a `StepContext` and returns the step's output.
         goal: A description of what the step should achieve. Verifiers check the output against it.
+        verifier: The check for this step's output: a `Verifier`, a function, or a list of them.
+            A function's parameters may name `output`, `task`, `request`, earlier steps or inputs.
+            The output must pass all of them, and also the verifier that you pass to `wrap`.
         criticality: How thoroughly a tiered verifier checks the output.
-        max_retries: The number of retries. Defaults to `wrap(max_retries=)`, or 2 in a child run.
+        may_be_empty: Whether an empty output, such as an empty list, is valid. By default it is
+            rejected, because it usually means that the step has failed. A prompt or a vote that
+            declares an output type other than `str` follows that type instead.
         after: The names of the steps that this step depends on. Defaults to the step listed before
             it. Pass `()` for no dependencies.
-        timeout_s: The time limit for one attempt, in seconds.
+        children: The steps and pipelines that `fn` passes to `StepContext.run`. List them, so that
+            an edit of a child makes a batch's rows stale. A step with children may return None or
+            an empty list if its return annotation allows that.
+        max_retries: The number of retries. Defaults to `wrap(max_retries=)`, or 2 in a child run.
         max_errors: A separate number of retries for exceptions and timeouts. By default they count
             toward `max_retries`.
+        timeout_s: The time limit for one attempt, in seconds.
         needs_approval: Whether a human must approve the output before it is committed, or a
             function of the output that decides this.
         approve_before: Whether a human must approve the step before it runs.
-        vote: Runs several samples in each attempt and verifies the winning output. See `Vote`.
-        version: Part of the pipeline's fingerprint. Change it when an edit of the step's code or of
-            the data that it reads changes its results.
+        vote: A `Vote` among several samples, for an output that code cannot check. The winning
+            output is then verified.
+        calibration: An `ErrorBound` that an audit has certified, or the path of its file. An output
+            whose score exceeds the certified threshold then waits for a human, even if it passes.
+            If the step has voters, pass the bound to its `Vote` instead.
+        version: A label for the step's behaviour, which is part of the pipeline's fingerprint.
+            Change it when an edit of the step's code, or of the data that it reads, changes its
+            results.
         isolate: Pass "process" to run the step in a separate process. Requires a cluster.
         num_cpus: The number of CPUs that Ray reserves for the step. Requires a cluster.
         num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.
         resources: The custom Ray resources that the step needs. Requires a cluster.
-        verifier: An additional verifier for this step. Both it and the pipeline's verifier must
-            pass the output. It may be a function whose parameters name `output`, `task`, `request`,
-            earlier steps or inputs. With a list, every member must pass the output.
-        may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
-            reject it, unless the step `is_typed`.
         ray_options: Further Ray options for the step's workers: `memory`, `accelerator_type`,
             `label_selector` and `runtime_env`. Requires a cluster.
-        calibration: The `ErrorBound` of a step without voters, or the path of its file. An output
-            that passes with a score above the certified threshold then waits for a human.
-        children: The steps and pipelines that `fn` passes to `StepContext.run`. Their versions are
-            part of this step's, so an edit of a child makes a batch's rows stale. The step may
-            then return None or an empty list if its return annotation allows that.
 
     Raises:
         InvalidPipeline: A field is invalid.

@@ -101,7 +101,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 def test_llms_txt_describes_every_page(site: Path) -> None:
-    entries = re.findall(r"^- \[(.+)\]\(<(.+)>\): \S", (site / "llms.txt").read_text(), re.MULTILINE)
+    entries = re.findall(
+        r"^- \[(.+)\]\(<(.+)>\): \S", (site / "llms.txt").read_text(), re.MULTILINE
+    )
     pages = set(nav_pages(tomllib.loads((ROOT / "zensical.toml").read_text())["project"]["nav"]))
     assert sorted(page for _, page in entries) == sorted(pages - {"decisions/index.md"}), (
         "Describe the page under `llmstxt.sections` in zensical.toml."
