@@ -21,6 +21,7 @@ TIER = $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := --ignore=tests/coordinator/notify $(addprefix tests/,breaker client coordinator engine guard protocol util values worker)
+COVERAGE_TESTS := $(addprefix tests/,protocol engine worker coordinator guard client breaker batch simulator operations agents)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
@@ -77,6 +78,11 @@ test-all: test test-slow test-newest-python test-newest-mcp test-agents test-doj
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
+
+# The leading dash prints the report even if a test fails.
+coverage: $(DEV) ## List the branches of the protocol, engine, worker and batches that no test reaches
+	-@$(subst -m pytest,-m coverage run -m pytest,$(PYTEST)) -m "not ray" $(or $(ARGS),$(COVERAGE_TESTS))
+	@$(RUN) coverage report
 
 test-newest-python: ## Run test-core on Python 3.14
 	@$(MAKE) --no-print-directory test-core PYTHON=python3.14 VENV=.venv-python3.14
@@ -141,6 +147,7 @@ types: $(DEV) ## Check types with mypy
 
 docs: $(DEV) ## Build the documentation and its llms.txt into build/site
 	@$(RUN) zensical build --strict --clean
+	@$(VENV)/bin/python .ci/link_markdown.py build/site
 
 ##@ Campaigns and benchmarks
 
