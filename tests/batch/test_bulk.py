@@ -164,6 +164,18 @@ async def test_archived_rows_are_read_retried_and_forked(tmp_path: Path) -> None
     assert (shop.count("look_up"), shop.count("reply"), shop.refunds.total()) == (3, 5, 3)
 
 
+async def test_ids_and_positions_select_their_intersection() -> None:
+    shop = Shop()
+    shop.failing = {"0", "1", "2"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(3))
+        await batch.run()
+        shop.failing = set()
+        assert await batch.rows(ids=[0], positions=[2]) == []
+        await batch.retry(ids=[0, 1], positions=[1, 2])
+        assert [row.status for row in await batch.rows()] == ["failed", "succeeded", "failed"]
+
+
 async def test_changing_an_unknown_id_is_rejected() -> None:
     shop = Shop()
     shop.failing = {"1"}

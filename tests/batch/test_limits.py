@@ -219,6 +219,26 @@ async def test_invalid_key_pauses_without_failing_rows() -> None:
         assert (await batch_of(coordinator, tickets(50)).run()).succeeded == 50
 
 
+@pytest.mark.parametrize(
+    ("blocked", "pause_kind", "succeeded"), [({0, 1, 3, 4}, None, 3), ({1, 2, 3}, "blocked", 1)]
+)
+async def test_only_three_consecutive_blocked_rows_pause_the_batch(
+    blocked: set[int], pause_kind: str | None, succeeded: int
+) -> None:
+    async def request(row: int) -> str:
+        if row in blocked:
+            response = httpx2.Response(401, request=httpx2.Request("POST", "https://api.test/v1"))
+            raise openai.AuthenticationError("Incorrect API key", response=response, body=None)
+        return "answer"
+
+    async def ask(ctx: StepContext) -> str:
+        return await ctx.call(request, ctx.task.inputs["id"], name="request")
+
+    async with coordinator_of(Step("ask", ask)) as coordinator:
+        status = await batch_of(coordinator, tickets(7), max_concurrency=1).run()
+    assert (status.pause_kind, status.succeeded, status.failed) == (pause_kind, succeeded, 0)
+
+
 NO_KEY = VerifierFault(FaultKind.AUTH, "invalid key")
 
 

@@ -160,3 +160,19 @@ async def test_result_and_start_of_the_next_row_share_a_transaction() -> None:
     async with coordinator_of(Step("echo", lambda ctx: ctx.task.id), store=store) as coordinator:
         await batch_of(coordinator, None, max_concurrency=1).process(tickets(20))
     assert store.writes <= 20 + 10  # One for each row, and the batch's own.
+
+
+async def test_older_outcome_does_not_replace_a_newer_one() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        client, batch = coordinator.client, batch_of(coordinator, tickets(1))
+        await batch.run()
+        table = BatchTable(client.logs, batch.name)
+        [failed] = await table.entries([0])
+        failure = await read_outcome(client, table.run_id(failed))
+        shop.failing = set()
+        await batch.retry()
+        [entry] = await table.entries([0])
+        assert (entry.status, entry.generation) == ("succeeded", failed.generation)
+        assert applied(failed, failure, await table.head(), entry) is None

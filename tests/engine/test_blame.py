@@ -201,6 +201,26 @@ async def test_human_decides_on_a_rollback_past_an_effect(
     assert not any(ledger.hints["total"])
 
 
+async def test_child_without_effects_does_not_prevent_a_second_check(ledger: Ledger) -> None:
+    def passes_after_repair(read: str) -> bool:
+        if len(ledger.hints["read"]) < 2:
+            raise OutputRejected(HINT, blame="read")
+        return True
+
+    child = ledger.step("look_up")
+
+    async def book(ctx: StepContext) -> str:
+        return await ctx.run(child)
+
+    result = await ledger.run(
+        ledger.step("read", "same"),
+        Step("book", book),
+        ledger.step("total", verifier=passes_after_repair),
+    )
+    assert (result.status, result.rollbacks) == ("succeeded", 1)
+    assert ledger.hints["read"] == [None, HINT]
+
+
 async def test_no_step_starts_on_an_output_whose_rollback_is_undecided(ledger: Ledger) -> None:
     send = ledger.step("send", after="read", approve_before=True)
     await ledger.run(ledger.step("read", pays=True), ledger.total(), send)

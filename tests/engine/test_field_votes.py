@@ -157,6 +157,37 @@ async def test_failing_voter_is_named_and_leaves_no_field_to_an_earlier_stage() 
     assert "no vote from d: KeyError" in (await coordinator.result("run")).error
 
 
+async def test_fork_drops_the_count_of_a_replaced_voter() -> None:
+    """The fork copies the count, because the vote is a parallel branch that has not ended."""
+    store, counted = InMemoryCheckpointStore(), asyncio.Event()
+
+    async def read(ctx: Any) -> dict[str, int]:
+        return {"x": 1, "y": 2 if ctx.voter == "b" else 1}
+
+    async def hang_once(output: dict[str, int]) -> bool:
+        if not counted.is_set():
+            counted.set()
+            await asyncio.Event().wait()
+        return True
+
+    async def wait(ctx: Any) -> bool:
+        return await counted.wait()
+
+    def coordinator_of(voters: list[str], last: Any) -> Any:
+        steps = [
+            Step("read", read, vote=Vote(voters), verifier=hang_once),
+            Step("wait", wait, after=()),
+            Step("last", last, max_retries=0),
+        ]
+        return wrap(Pipeline(steps), store=store, verifier=CallableVerifier(lambda _: True))
+
+    assert (await coordinator_of(["a", "b"], lambda ctx: 1 / 0).run(TASK)).status == "failed"
+    coordinator = coordinator_of(["a", "c"], lambda ctx: "done")
+    result = await coordinator.resume(await coordinator.fork("run", "last"))
+    tally = (await coordinator.client.view(result.task_id)).steps_shown[0].verdict.tally
+    assert (tally.has_won, tally.agreeing, tally.fields) == (True, ("a", "c"), ())
+
+
 async def test_vote_without_any_output_names_each_voter() -> None:
     result = await voting(stages=["a", "b"]).run(TASK)
     assert all(f"no vote from {name}: KeyError: '{name}'" in result.error for name in "ab")

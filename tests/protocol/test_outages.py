@@ -117,6 +117,16 @@ def test_ambiguous_failure_uses_retries_with_long_delays() -> None:
     assert run.machine.state.finished.error.kind == "MaxRetriesExceeded"
 
 
+@pytest.mark.parametrize(("retry_after_s", "low", "high"), [(1.0, 4.0, 7.0), (100.0, 100.0, 100.1)])
+def test_ambiguous_failure_waits_for_the_later_of_its_delay_and_retry_after(
+    retry_after_s: float, low: float, high: float
+) -> None:
+    outage = Outage(FaultKind.SERVER_ERROR, False, "a", retry_after_s, has_answered=True)
+    run = hit_outage(ScriptedRun(only=None), outage)
+    assert low <= wait_for_retry(run) <= high
+    assert failures(run) == 1
+
+
 def test_rejection_hint_survives_outage() -> None:
     run = ScriptedRun(only=None).returns("one?").rejects()
     hint = run.machine.state.history(0).hint
