@@ -17,8 +17,8 @@ import ray
 import ray.data
 
 from agentraft_ray.batch import AsyncBatch, Batch
-from agentraft_ray.batch._driver import rows_per_block
-from agentraft_ray.batch._plan import checked_risks
+from agentraft_ray.batch._planning.plan import checked_risks
+from agentraft_ray.batch._running.driver import rows_per_block
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 

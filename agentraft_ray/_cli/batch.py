@@ -80,8 +80,8 @@ from agentraft_ray.batch import (
     list_batches,
 )
 from agentraft_ray.batch._display import leftovers, progress_text
-from agentraft_ray.batch._outcomes import GONE
-from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.batch._planning.plan import RISKS, BatchPlan, Risk
+from agentraft_ray.batch._rows.outcomes import GONE
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard

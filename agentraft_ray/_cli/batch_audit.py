@@ -199,7 +199,7 @@ async def _coordinator(
 
 
 async def _read_answers(client: Client, name: str, file: str, column: str) -> dict[Any, Any]:
-    from agentraft_ray.batch._sources import open_source  # noqa: PLC0415 - slow import
+    from agentraft_ray.batch._reading.sources import open_source  # noqa: PLC0415 - slow import
 
     ids = (await BatchTable(client.logs, name).head()).settings.id_column or "id"
     answers: dict[Any, Any] = {}

@@ -28,7 +28,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch import AsyncBatch, BatchComparison
-from agentraft_ray.batch._comparison import check_table_path
+from agentraft_ray.batch._quality.comparison import check_table_path
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:

@@ -40,8 +40,9 @@ from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import table_text
-from agentraft_ray.batch import AsyncBatch, _corrections
-from agentraft_ray.batch._outcomes import decided_rows
+from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.batch._quality import corrections
+from agentraft_ray.batch._rows.outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import (
     Client,
@@ -410,7 +411,7 @@ async def correct(
         offer = await Offer.read(client.logs, run.state, wait)
         decision = with_text(decision, value, offer.draft.record, wait.about)
     with only_results_on_stdout():
-        await _corrections.correct(client, decision, await DecidedRuns(client).pipeline_of(run_id))
+        await corrections.correct(client, decision, await DecidedRuns(client).pipeline_of(run_id))
     if wait.about == "result":
         printer.result({"corrected": run_id}, "Corrected. The log keeps the earlier result.")
     else:

@@ -1,12 +1,12 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
-from agentraft_ray.batch._comparison import BatchComparison, ComparedBatch
-from agentraft_ray.batch._forecast import CostForecast
-from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._jobs.status import ProviderJob
-from agentraft_ray.batch._plan import BatchPlan, Risk
-from agentraft_ray.batch._report import AnswerCounts, BatchReport, StageReport, StepCounts
+from agentraft_ray.batch._planning.forecast import CostForecast
+from agentraft_ray.batch._planning.plan import BatchPlan, Risk
+from agentraft_ray.batch._quality.comparison import BatchComparison, ComparedBatch
+from agentraft_ray.batch._quality.report import AnswerCounts, BatchReport, StageReport, StepCounts
+from agentraft_ray.batch._reading.input import BatchInput
 from agentraft_ray.batch._results import (
     BatchRow,
     BatchState,
@@ -15,7 +15,7 @@ from agentraft_ray.batch._results import (
     RowOutcome,
     RowStatus,
 )
-from agentraft_ray.batch._selection import RowFilter
+from agentraft_ray.batch._rows.selection import RowFilter
 
 __all__ = [
     "AnswerCounts",

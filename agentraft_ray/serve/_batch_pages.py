@@ -23,11 +23,11 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, RowStatus
-from agentraft_ray.batch._bulk import bulk_waits
-from agentraft_ray.batch._outcomes import refresh
-from agentraft_ray.batch._row_reading import row_of
+from agentraft_ray.batch._exporting.row_reading import row_of
+from agentraft_ray.batch._rows.bulk import bulk_waits
+from agentraft_ray.batch._rows.outcomes import refresh
 from agentraft_ray.checkpoint._batches.counters import Amount
-from agentraft_ray.checkpoint._batches.course import ENDINGS, Period
+from agentraft_ray.checkpoint._batches.history import ENDINGS, Period
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._accepted import Offer

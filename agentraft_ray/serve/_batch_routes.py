@@ -24,9 +24,9 @@ from agentraft_ray.batch import (
     list_batches,
 )
 from agentraft_ray.batch._batch import export_temporary
-from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
-from agentraft_ray.batch._plan import BatchPlan
-from agentraft_ray.batch._revisions import is_held
+from agentraft_ray.batch._planning.plan import BatchPlan
+from agentraft_ray.batch._rows.bulk import bulk_decision, bulk_waits
+from agentraft_ray.batch._rows.revisions import is_held
 from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError

@@ -9,7 +9,7 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray.batch._corrections import correct
+from agentraft_ray.batch._quality.corrections import correct
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._corrections import NO_PIPELINE, refusals_of_failed_step
 from agentraft_ray.client._decisions import Decision, RunDecisions

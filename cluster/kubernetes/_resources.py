@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.alias_generators import to_camel
 
-from agentraft_ray.batch._plan import RISKS, Risk
+from agentraft_ray.batch._planning.plan import RISKS, Risk
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S
 

@@ -9,7 +9,7 @@ import pytest
 pytest.importorskip("selenium")
 
 from agentraft_ray.client import Client
-from tests.batch.test_compare_edits import Chain
+from tests.batch.quality.test_compare_edits import Chain
 from tests.browser.conftest import Page, Threaded
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
 

@@ -17,7 +17,7 @@ from selenium.webdriver import Keys
 from agentraft_ray.client import Decision
 from agentraft_ray.client._review_inbox import CAUSES
 from agentraft_ray.serve._auth import new_token
-from tests.batch.test_new_checks import Office, classifier
+from tests.batch.rows.test_new_checks import Office, classifier
 from tests.browser.chromium import chromium
 from tests.browser.conftest import READY, Page, Threaded
 from tests.browser.tickets import PIPELINES, run_tickets

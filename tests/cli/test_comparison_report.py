@@ -13,7 +13,7 @@ from agentraft_ray._cli import batch_compare
 from agentraft_ray._cli.batch_compare import ComparisonReport
 from agentraft_ray._cli.output import Printer
 from agentraft_ray.batch import BatchComparison
-from tests.batch.test_compare import two_batches
+from tests.batch.quality.test_compare import two_batches
 from tests.cli.conftest import CommandResult
 
 pytestmark = pytest.mark.usefixtures("fast_polling")

@@ -311,7 +311,7 @@ class BackupOperations(Machine):
 
     def create_world(self, store: RunStore, counts: Counts) -> Deployment:
         assert isinstance(store, RedisCheckpointStore)
-        for name in ("_driver._CREATION_GRACE_S", "_generations._POLL_S"):
+        for name in ("_running.driver._CREATION_GRACE_S", "_rows.generations._POLL_S"):
             self.stack.enter_context(patch(f"agentraft_ray.batch.{name}", 0.002))
         return Deployment(store, counts, Path(self.stack.enter_context(TemporaryDirectory())))
 

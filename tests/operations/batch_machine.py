@@ -44,7 +44,11 @@ class BatchOperations(Machine):
     max_operations = 10
 
     def create_world(self, store: RunStore, counts: Counts) -> Payouts:
-        for name in ("_driver._CREATION_GRACE_S", "_generations._POLL_S", "_batch._CANCEL_RETRY_S"):
+        for name in (
+            "_running.driver._CREATION_GRACE_S",
+            "_rows.generations._POLL_S",
+            "_batch._CANCEL_RETRY_S",
+        ):
             self.stack.enter_context(patch(f"agentraft_ray.batch.{name}", 0.002))
         return Payouts(store, counts, Path(self.stack.enter_context(TemporaryDirectory())))
 

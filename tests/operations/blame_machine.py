@@ -135,7 +135,7 @@ class BlameOperations(Machine):
     max_operations = 6
 
     def create_world(self, store: RunStore, counts: Counts) -> Statements:
-        for name in ("_driver._CREATION_GRACE_S", "_generations._POLL_S"):
+        for name in ("_running.driver._CREATION_GRACE_S", "_rows.generations._POLL_S"):
             self.stack.enter_context(patch(f"agentraft_ray.batch.{name}", 0.002))
         return Statements(store, counts)
 

@@ -27,8 +27,11 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch import _batch, _corrections, _generations, _planner
-from agentraft_ray.batch._export import Exporter
+from agentraft_ray.batch import _batch
+from agentraft_ray.batch._exporting.export import Exporter
+from agentraft_ray.batch._planning import planner
+from agentraft_ray.batch._quality import corrections
+from agentraft_ray.batch._rows import generations
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -296,7 +299,7 @@ CORRECT, APPROVE = call("edit_input", "a", 30), call("approve_batch")
 BUGS |= {
     "retry_ignores_the_input": in_batch(
         "input",
-        (_planner, "compared", lambda _: lambda entry, row: entry),
+        (planner, "compared", lambda _: lambda entry, row: entry),
         UNPAID,
         call("edit_input", "a", 30, "retry"),
     ),
@@ -335,7 +338,7 @@ BUGS |= {
     "paid_row_not_held": in_batch("held", (Entry, "has_effects", lambda _: False), PAID, CORRECT),
     "failed_fork_clears_the_result": in_batch(
         "result",
-        (_generations, "_next_generation", clears_the_result),
+        (generations, "_next_generation", clears_the_result),
         PAID,
         call("fork_batch", "decide", {}, Mishap("deciding")),
     ),
@@ -350,7 +353,7 @@ BUGS |= {
     ),
     "changed_step_kept": in_batch(
         "label",
-        (_generations.Generations, "_changed_steps", returns_later(frozenset())),
+        (generations.Generations, "_changed_steps", returns_later(frozenset())),
         UNPAID,
         call("edit_code", "prompt", "retry"),
     ),
@@ -441,13 +444,13 @@ BUGS |= {
         "decision", (inherited_decisions, "heirs", always([])), ACCEPT, call("edit_step", "step")
     ),
     "correction_not_exported": in_review(
-        "decision", (_corrections, "refresh", returns_later(None)), call("correct", 30)
+        "decision", (corrections, "refresh", returns_later(None)), call("correct", 30)
     ),
     "renamed_file_is_new": Mutant(
         "twice",
         planted(
-            (_planner.Planner, "_find_renames", returns_later(None)),
-            (_planner.Planner, "_stops", always({})),
+            (planner.Planner, "_find_renames", returns_later(None)),
+            (planner.Planner, "_stops", always({})),
         ),
         chain(call("start"), call("decide", renames=True)),
         "renames",
@@ -481,7 +484,7 @@ BUGS |= {
         "sealed",
     ),
     "label_not_sent": in_review(
-        "decision", (_corrections, "deliver", returns_later(0)), call("label", None)
+        "decision", (corrections, "deliver", returns_later(0)), call("label", None)
     ),
 }
 

@@ -187,7 +187,7 @@ class ReviewOperations(Machine):
     max_operations = 10
 
     def create_world(self, store: RunStore, counts: Counts) -> Reviews:
-        for name in ("_driver._CREATION_GRACE_S", "_generations._POLL_S"):
+        for name in ("_running.driver._CREATION_GRACE_S", "_rows.generations._POLL_S"):
             self.stack.enter_context(patch(f"agentraft_ray.batch.{name}", 0.002))
         return Reviews(store, counts)
 

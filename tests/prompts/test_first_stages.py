@@ -239,7 +239,7 @@ async def test_batch_warns_about_drift(
     finding: str | None,
 ) -> None:
     monkeypatch.setattr("agentraft_ray._prompts.first_stages.SPOT_CHECK_SHARE", 0.5)
-    monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 60)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._FIRST_ROWS", 60)
     tickets = rows((60, SURE), (100, later))  # The end of the second command tests its rows.
     async with shop(Step("sort", sort(server))) as coordinator:
         assert not (await batch_of(coordinator, tickets[:60]).run()).warnings
@@ -404,7 +404,7 @@ def rejects_decisions(request: Any) -> Reply:
 async def test_batch_warns_if_the_server_rejects_every_decision(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 4)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._FIRST_ROWS", 4)
     server.script = rejects_decisions
     async with shop(Step("sort", sort(server))) as coordinator:
         batch = batch_of(coordinator, rows((4, SURE)))
@@ -530,8 +530,8 @@ async def test_step_function_cannot_act_on_an_unsure_guess(server: ModelServer) 
 async def test_changed_rows_are_watched_and_retried_rows_are_not(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._stage_watch._FIRST_ROWS", 60)
-    monkeypatch.setattr("agentraft_ray.batch._stage_watch._MIN_TESTED_ROWS", 20)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._FIRST_ROWS", 60)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._MIN_TESTED_ROWS", 20)
     async with shop(Step("sort", sort(server))) as coordinator:
         batch = batch_of(coordinator, rows((20, UNSURE), (40, SURE)))
         await batch.run()

@@ -144,7 +144,7 @@ async def test_missing_extra_stops_the_step(server: ModelServer, tmp_path: Path)
 async def test_drift_is_measured_against_the_training_rows(
     server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._stage_watch._WINDOW_ROWS", 60)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._WINDOW_ROWS", 60)
     rows = [{"text": f"nothing {number}"} for number in range(70)]  # Their probability is 0.5.
     for trained, is_drift in ((0.99, True), (0.5, False)):
         name = first_stage(tmp_path / str(trained), agreeing=[trained] * 90 + [0.6] * 10)

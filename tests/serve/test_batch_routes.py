@@ -10,8 +10,8 @@ import pytest
 from agentraft_ray import Budget, Pipeline, Step, Task
 from agentraft_ray.batch import BatchRow
 from agentraft_ray.serve._auth import Approval, new_token
+from tests.batch.rows.test_new_checks import Office, classifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
-from tests.batch.test_new_checks import Office, classifier
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, big, served
 

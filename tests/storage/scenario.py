@@ -27,8 +27,8 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._spool import Spool
+from agentraft_ray.batch._planning.plan_file import Spool
+from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.coordinator._notify.destinations import NotifySettings

@@ -20,8 +20,8 @@ from agentraft_ray._protocol.records import Record
 from agentraft_ray._util.source_digests import source_digest
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.child_runs import fingerprint_of_child
-from agentraft_ray.batch._comparing import DifferenceDraw
-from agentraft_ray.batch._layout import Layout
+from agentraft_ray.batch._quality.comparer import DifferenceDraw
+from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.checkpoint._archive.files import FileIndex, PageContent
 from agentraft_ray.checkpoint._batches.counters import Increment
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES

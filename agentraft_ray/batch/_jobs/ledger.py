@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import PrepaidReply
-from agentraft_ray.batch._limits import pause, publish_budget
+from agentraft_ray.batch._rows.limits import pause, publish_budget
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.jobs import StoredJob
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction

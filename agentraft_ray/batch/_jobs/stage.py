@@ -14,7 +14,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._jobs import collector
 from agentraft_ray.batch._jobs.buyer import Buyer
 from agentraft_ray.batch._jobs.cache_trial import CacheTrial
@@ -25,9 +24,10 @@ from agentraft_ray.batch._jobs.repeats import NextRun, NextRuns
 from agentraft_ray.batch._jobs.rounds import Need, PurchaseRound, RowNeeds
 from agentraft_ray.batch._jobs.scratch import ScratchList
 from agentraft_ray.batch._jobs.steps import job_steps
-from agentraft_ray.batch._limits import check_canary, is_failing, pause
-from agentraft_ray.batch._row_task import RowTask
-from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
+from agentraft_ray.batch._rows.limits import check_canary, is_failing, pause
+from agentraft_ray.batch._rows.row_task import RowTask
+from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.lease import Owner

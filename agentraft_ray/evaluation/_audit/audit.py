@@ -18,12 +18,12 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.versions import short_digest
-from agentraft_ray.batch._answers import Compare
-from agentraft_ray.batch._corrections import send_label
-from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._input import encoded_answer, text_of_id
-from agentraft_ray.batch._right_answers import labelled, with_added
-from agentraft_ray.batch._trained_rows import TrainedRows, add_batch, models_of
+from agentraft_ray.batch._quality.answers import Compare
+from agentraft_ray.batch._quality.corrections import send_label
+from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.trained_rows import TrainedRows, add_batch, models_of
+from agentraft_ray.batch._reading.input import encoded_answer, text_of_id
+from agentraft_ray.batch._rows.right_answers import labelled, with_added
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.sanitize import plain_text

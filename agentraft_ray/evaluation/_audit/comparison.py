@@ -14,7 +14,7 @@ from msgspec import msgpack
 from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._batch import AsyncBatch
-from agentraft_ray.batch._comparing import (
+from agentraft_ray.batch._quality.comparer import (
     DifferenceDraw,
     check_shapes,
     compare_batches,
@@ -23,11 +23,11 @@ from agentraft_ray.batch._comparing import (
     last_shape,
     read_draw,
 )
-from agentraft_ray.batch._comparison import BatchComparison
-from agentraft_ray.batch._corrections import send_label
-from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._pairs import Pair, PairReader, Side
-from agentraft_ray.batch._right_answers import labelled
+from agentraft_ray.batch._quality.comparison import BatchComparison
+from agentraft_ray.batch._quality.corrections import send_label
+from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.pairs import Pair, PairReader, Side
+from agentraft_ray.batch._rows.right_answers import labelled
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, RightAnswer
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Head, Transaction
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS

@@ -14,8 +14,13 @@ from agentraft_ray._values.disputes import path_text
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.versions import short_digest
-from agentraft_ray.batch._answers import UNKNOWN_STEP, Compare, differing_fields, readings_of
-from agentraft_ray.batch._grading import Grader
+from agentraft_ray.batch._quality.answers import (
+    UNKNOWN_STEP,
+    Compare,
+    differing_fields,
+    readings_of,
+)
+from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy

@@ -16,8 +16,8 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._own_outputs import is_untouched, own_output
-from agentraft_ray.batch._right_answers import effects_of, mark_of
+from agentraft_ray.batch._quality.own_outputs import is_untouched, own_output
+from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
 from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy

@@ -38,11 +38,11 @@ from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
-from agentraft_ray.batch._experiment import Confirm, tool_names
-from agentraft_ray.batch._input import BatchInput, RowReader
-from agentraft_ray.batch._plan import RISKS
+from agentraft_ray.batch._planning.plan import RISKS
+from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.experiment import Confirm, tool_names
+from agentraft_ray.batch._reading.input import BatchInput, RowReader
 from agentraft_ray.batch._results import BatchStatus
-from agentraft_ray.batch._spooled import Spooled
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
     BatchTable,

@@ -13,7 +13,7 @@ import msgspec
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.ray_jobs import warn_if_temporary
-from agentraft_ray.batch._schema import concatenated, data_frame
+from agentraft_ray.batch._columns.schema import concatenated, data_frame
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
 from agentraft_ray.evaluation._faults.report_text import (

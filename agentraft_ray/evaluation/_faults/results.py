@@ -10,7 +10,7 @@ from collections.abc import (
 )
 
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.batch._spooled import Spooled
+from agentraft_ray.batch._quality.disk_list import Spooled
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.evaluation._faults.rows import (
     Case,

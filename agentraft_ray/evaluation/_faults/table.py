@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.private_files import open_private
-from agentraft_ray.batch._schema import arrow, arrow_type
+from agentraft_ray.batch._columns.schema import arrow, arrow_type
 from agentraft_ray.evaluation._faults.trials import Trial
 
 __all__ = ["tables_of", "write_parquet"]

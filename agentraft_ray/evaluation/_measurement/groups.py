@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.comparison import canonical_bytes
-from agentraft_ray.batch._trained_rows import content_keys
+from agentraft_ray.batch._quality.trained_rows import content_keys
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
 __all__ = ["groups_of"]

@@ -9,7 +9,7 @@ from dataclasses import replace
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._values.classes import are_classes
-from agentraft_ray.batch._trained_rows import TrainedRows, models_of
+from agentraft_ray.batch._quality.trained_rows import TrainedRows, models_of
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.evaluation._measurement.error_table import table_scores
 from agentraft_ray.evaluation._measurement.groups import groups_of

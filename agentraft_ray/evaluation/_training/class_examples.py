@@ -11,7 +11,7 @@ from agentraft_ray._serving.encoders.classifier import ClassInputs
 from agentraft_ray._values.classes import ClassNames, class_of
 from agentraft_ray._values.comparison import content_digest
 from agentraft_ray._values.content import fields_of, files_in, leaves
-from agentraft_ray.batch._trained_rows import content_columns, is_id
+from agentraft_ray.batch._quality.trained_rows import content_columns, is_id
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._training.dataset import LabelledOutput
 from agentraft_ray.verifier._prompt import compact

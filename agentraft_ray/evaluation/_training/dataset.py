@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray.batch._trained_rows import content_keys
+from agentraft_ray.batch._quality.trained_rows import content_keys
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._measurement.error_table import label_folds
 from agentraft_ray.evaluation._measurement.groups import groups_of

@@ -14,9 +14,9 @@ from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
-from agentraft_ray.batch._own_outputs import is_untouched
-from agentraft_ray.batch._right_answers import effects_of, mark_of
-from agentraft_ray.batch._trained_rows import add_rows
+from agentraft_ray.batch._quality.own_outputs import is_untouched
+from agentraft_ray.batch._quality.trained_rows import add_rows
+from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.wait_index import batch_of

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from agentraft_ray._protocol.records import StageCounts
-from agentraft_ray.batch._stage_watch import advance_watch
+from agentraft_ray.batch._rows.stage_watch import advance_watch
 from agentraft_ray.checkpoint._batches.table import StageWatch
 from benchmarks.verifiers.drift import draw_rows, find_warning
 

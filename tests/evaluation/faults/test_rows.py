@@ -135,7 +135,7 @@ async def test_sample_is_seeded_and_has_only_faults_that_apply() -> None:
 
 
 async def test_trials_are_exported_as_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._spooled._MAX_MEMORY_BYTES", 1)
+    monkeypatch.setattr("agentraft_ray.batch._quality.disk_list._MAX_MEMORY_BYTES", 1)
     report = await evaluate(Step("ten", ten, verifier=is_ten), TASKS, faults=[OUTPUT])
     assert report.to_pandas()["caught_by"].tolist() == ["is_ten"] * 2
     report.save(tmp_path / "trials.parquet")

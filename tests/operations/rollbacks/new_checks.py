@@ -113,7 +113,11 @@ class CheckOperations(Machine):
     world: CheckedPayables
 
     def create_world(self, store: RunStore, counts: Counts) -> CheckedPayables:
-        for name in (*DELAYS, "batch._driver._CREATION_GRACE_S", "batch._generations._POLL_S"):
+        for name in (
+            *DELAYS,
+            "batch._running.driver._CREATION_GRACE_S",
+            "batch._rows.generations._POLL_S",
+        ):
             self.stack.enter_context(patch(f"agentraft_ray.{name}", 0.002))
         return CheckedPayables(store, counts)
 

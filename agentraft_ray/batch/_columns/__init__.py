@@ -1,0 +1,1 @@
+"""The types of the columns in a batch's table of results."""

@@ -1,0 +1,409 @@
+"""The schema of a batch's results.
+
+The typed output columns are stored with the batch as a map from field names to type names, so that
+a process without the pipeline exports the same schema.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from agentraft_ray._util.version_ids import covers
+from agentraft_ray._values.codec import MAX_NESTING
+from agentraft_ray._values.file import File
+from agentraft_ray._values.instances import json_like
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.batch._columns.arrow_views import rows_at
+from agentraft_ray.batch._columns.column_types import (
+    MISFIT,
+    SCALARS,
+    ColumnType,
+    Path,
+    arrow,
+    cell_at,
+    exploded_rows,
+    plain,
+    required,
+    type_of_annotation,
+    type_of_shape,
+)
+from agentraft_ray.batch._results import BatchRow
+from agentraft_ray.errors import InvalidConfig, OutputNotEncodable
+
+__all__ = [
+    "Record",
+    "ResultColumns",
+    "ResultRows",
+    "arrow",
+    "arrow_type",
+    "concatenated",
+    "data_frame",
+    "merged",
+    "scalar_kind",
+    "split_into_columns",
+    "union",
+    "with_locations",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+Record = dict[str, Any]
+
+_OUTPUT = ""  # The field name that stands for the whole output.
+_OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
+_EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
+_BOOKKEEPING = {
+    "id": "text",
+    "position": "int",
+    "cause": "text",
+    "attempts": "int",
+    "tokens": "int",
+    "usd": "float",
+    "usd_at_least": "float",
+    "seconds": "float",
+    "effects": f"list:record:{json.dumps(_EFFECT)}",
+    "run_id": "text",
+    "input_changed": "bool",
+    "outdated": "bool",
+    "accepted": "text",
+    "edited_by": "text",
+    "pipeline_version": "text",
+    "score": "float",
+    "finding": "text",
+    "model": "text",
+    "probability": "float",
+}
+_OUTDATED = "The output is outdated, because the row has a new input, or was run or checked again."
+_STALE = "The output is from another version of the pipeline. Retry the stale rows."
+
+
+def _fields(columns: Mapping[str, object]) -> list[str]:
+    return [name for name in columns if name not in (_OUTPUT, _OTHER)]
+
+
+def union(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return output columns that fit the values of two sets of columns."""
+    parse = ColumnType.parse
+    if old and new and bool(_fields(old)) != bool(_fields(new)):
+        old, new = (it if _fields(it) else {**it, _OTHER: it[_OUTPUT]} for it in (old, new))
+    return dict(old) | {
+        name: str(parse(old.get(name, "null")).merged(parse(kind))) for name, kind in new.items()
+    }
+
+
+def split_into_columns(output: ColumnType) -> dict[str, str]:
+    """Return the columns of an output's type. A record has a column for each field."""
+    types = {_OUTPUT: output}
+    if output.name == "record":
+        types = {_OUTPUT: ColumnType("json"), **output.parts}
+    return {name: str(kind) for name, kind in types.items()}
+
+
+def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
+    """Return output columns that fit both the earlier outputs and a new output type.
+
+    Raises:
+        InvalidConfig: A named tuple, which is stored without its field names, does not match the
+            columns.
+    """
+    output = required(declared.annotation)
+    whole = type_of_shape(declared.shape) if declared.has_schema else type_of_annotation(output)
+    new = split_into_columns(whole)
+    columns = union(old, new)
+    if (
+        isinstance(output, type)
+        and issubclass(output, tuple)
+        and _fields(columns)[: len(_fields(new))] != _fields(new)
+    ):
+        raise InvalidConfig(
+            f"A NamedTuple output must start with the batch's existing fields {_fields(old)} in "
+            f"the same order, got {_fields(new)}. Return a dataclass instead."
+        )
+    return columns
+
+
+def scalar_kind(value: object) -> str:
+    """Return the type name of a boolean, number, text or file, and "" for any other value."""
+    if isinstance(value, File):
+        return "file"
+    return SCALARS[type(value)] if type(value) in (bool, int, float, str) else ""
+
+
+def with_locations(value: Any, depth: int = 0) -> Any:
+    """Replace each file in a cell with its location, or with its bytes if it has none."""
+    if isinstance(value, File):
+        return json_like(value) if value.location or value.pages else value.read()
+    if type(value) is dict and depth <= MAX_NESTING:
+        return {name: with_locations(item, depth + 1) for name, item in value.items()}
+    if type(value) in (list, tuple) and depth <= MAX_NESTING:
+        return type(value)(with_locations(item, depth + 1) for item in value)
+    return value
+
+
+class ResultColumns:
+    """The columns that follow the input: the output, steps, status, reason and bookkeeping.
+
+    Args:
+        outputs: The output columns of the batch, from `merged`.
+        version: The pipeline version that last ran the batch, or "" to mark no row as stale.
+        is_block: Whether the table is one of several that must have the same schema.
+    """
+
+    def __init__(
+        self,
+        outputs: Mapping[str, str],
+        steps: Sequence[str] = (),
+        *,
+        version: str = "",
+        bookkeeping: bool = False,
+        is_block: bool = False,
+    ) -> None:
+        def parse(text: str) -> ColumnType:
+            kind = ColumnType.parse(text)
+            return kind.for_blocks() if is_block else kind
+
+        fields = {name: parse(outputs[name]) for name in _fields(outputs)}
+        whole = parse(outputs.get(_OUTPUT, "json"))
+        self._output = ColumnType("record", fields) if fields else whole
+        self._version = version
+        self._has_bookkeeping = bookkeeping
+        # A key is the prefix that the column gets if its name is taken, and that name.
+        self._main = (
+            {("output_", name): kind for name, kind in self._output.shown.items()}
+            if fields
+            else {("row_", "output"): whole}
+        )
+        # With bookkeeping, the column "output" has every output.
+        self._other = parse(outputs[_OTHER]) if _OTHER in outputs and not bookkeeping else None
+        if self._other is not None:
+            self._main["row_", "output"] = self._other
+        self._outputs = len(self._main)
+        self._main |= {("row_", f"steps_{name}"): parse("any") for name in steps}
+        self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
+        more = {name: parse(kind) for name, kind in _BOOKKEEPING.items()} | {"output": whole}
+        self._kinds = self._main | {("row_", name): it for name, it in more.items() if bookkeeping}
+
+    def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
+        """Name the columns. Inputs keep their names first, and then the status and reason."""
+        taken = set(inputs)
+        names = {}
+        wanted = {name for _, name in self._kinds}
+        for key in dict.fromkeys([("row_", "status"), ("row_", "reason"), *self._kinds]):
+            prefix, name = key
+            has_parts = bool(self._kinds[key].parts)
+            while (
+                name in taken
+                or (name != key[1] and name in wanted)
+                or (has_parts and any(str(it).startswith(f"{name}.") for it in taken | wanted))
+            ):
+                name = prefix + name
+            names[key] = name
+            taken.add(name)
+        return names
+
+    def warn_about_names(self, inputs: Collection[str]) -> None:
+        """Log a warning if columns other than bookkeeping are renamed."""
+        names = self._names(inputs)
+        if renamed := [
+            f"{key[1]!r} to {names[key]!r}" for key in self._main if names[key] != key[1]
+        ]:
+            _log.warning(
+                "Result columns whose names are taken were renamed: %s.", ", ".join(renamed)
+            )
+
+    def values(self, row: BatchRow, steps: Sequence[Any] = ()) -> list[Any]:
+        """Return the nested cells of a row. Missing or mistyped fields become None."""
+        try:
+            return self._values(row, steps)
+        except OutputNotEncodable as error:
+            name = f"at position {row.position}" if row.id is None else repr(row.id)
+            raise OutputNotEncodable(f"Row {name}: {error}") from None
+
+    def _values(self, row: BatchRow, steps: Sequence[Any]) -> list[Any]:
+        output = plain(row.output)
+        problems = set[str]()
+        cell = self._output.fitted(output, row.output, problems)
+        has_fields = self._output.name == "record"
+        cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
+        if self._other is not None:
+            other = output if MISFIT in problems else None
+            problems.discard(MISFIT)
+            cells.append(self._other.fitted(other, row.output, problems))
+        notes = [row.reason, _OUTDATED if row.outdated else ""]
+        version = row.pipeline_version or self._version
+        if row.status == "succeeded" and self._version and not covers(self._version, version):
+            notes.append(_STALE)
+        reason = " ".join(filter(None, [*notes, *sorted(problems)])) or None
+        values = [*cells, *steps, row.status, reason]
+        if self._has_bookkeeping:
+            values += map(_bookkeeping(row).get, _BOOKKEEPING)
+            values += [output] if has_fields else []
+        return values
+
+    def arranged(
+        self,
+        inputs: Collection[str],
+        explode: str | None = None,
+        examples: Callable[[], Iterable[Sequence[Any]]] | None = None,
+    ) -> ResultRows:
+        """Return the form of the rows. Call `values` for all rows first, to size the decimals.
+
+        Args:
+            inputs: The names of the columns that come first.
+            explode: The name of a list whose items become rows.
+            examples: Returns all `values`. They then give a type to the untyped output fields.
+        """
+        names = self._names(inputs)
+        record = ColumnType("record", {names[key]: kind for key, kind in self._kinds.items()})
+        inferred = []
+        for at, (name, kind) in enumerate(list(record.parts.items())[: self._outputs]):
+            if examples and kind.is_untyped:
+                seen = (kind.observed(values[at]) for values in examples())
+                record.parts[name] = functools.reduce(ColumnType.merged, seen, kind.observed(None))
+                inferred.append(name)
+        rows = ResultRows(record, inferred, explode)
+        for values in examples() if examples and inferred else ():
+            rows.nested(values)  # This sizes the decimals of the new types.
+        return rows
+
+    def beside(
+        self, source: Any, values: Sequence[Sequence[Any]], explode: str | None = None
+    ) -> Any:
+        """Return a pandas or Arrow table with these columns appended, given each row's `values`."""
+        pa = arrow()
+        is_arrow = isinstance(source, pa.Table)
+        inputs = source.column_names if is_arrow else [*source, *source.index.names]
+        form = self.arranged(inputs, explode, (lambda: values) if explode else None)
+        rows = [(at, record) for at, own in enumerate(values) for record in form.nested(own)]
+        if len(rows) > len(values):
+            positions = [at for at, _ in rows]
+            source = rows_at(source, positions) if is_arrow else source.take(positions)
+        arrays = form.arrays([record for _, record in rows])
+        schema = form.schema()
+        if is_arrow:
+            return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
+        frame = source.copy()
+        for name, column in data_frame(form.trimmed(pa.table(arrays, schema=schema))).items():
+            frame[name] = column.array
+        return frame
+
+
+class ResultRows:
+    """The conversion of `ResultColumns.values` to the rows of one table.
+
+    Args:
+        record: The type of the values.
+        inferred: The fields of `record` whose cells were not fitted to it.
+        explode: The name of a list whose items become rows.
+
+    Attributes:
+        type: The type of a nested row.
+        columns: The path and type of each flat column, by its dotted name.
+    """
+
+    def __init__(self, record: ColumnType, inferred: Sequence[str], explode: str | None) -> None:
+        self._record = record
+        self._inferred = inferred
+        lists = {".".join(paths[-1]): paths for paths in record.lists()}
+        unknown = [".".join(path) for path, kind in record.columns() if kind.name == "null"]
+        if explode is not None and explode not in [*lists, *unknown]:
+            raise InvalidConfig(
+                f"explode must be the name of one list in the output "
+                f"({', '.join(lists) or 'which has none'}), got {explode!r}."
+            )
+        self._exploded = lists.get(explode or "", ())
+        self.type = functools.reduce(ColumnType.exploded, self._exploded, record)
+        self.columns: dict[str, tuple[Path, ColumnType]] = {}
+        for path, kind in self.type.columns():
+            name = ".".join(path)
+            while name in self.columns:  # The name of a field may contain a dot.
+                name += "_"
+            self.columns[name] = path, kind
+
+    def nested(self, values: Sequence[Any]) -> list[Record]:
+        """Return the rows of the table for one row of the batch."""
+        rows = [record := dict(zip(self._record.parts, values, strict=True))]
+        for name in self._inferred:
+            record[name] = self._record.parts[name].fitted(record[name], None, set())
+        for path in self._exploded:
+            rows = [inner for row in rows for inner in exploded_rows(row, path)]
+        return rows
+
+    def schema(self) -> Any:
+        """Return the `pyarrow.Schema` of the flat columns."""
+        return arrow().schema([(name, it.arrow_type()) for name, (_, it) in self.columns.items()])
+
+    def trimmed(self, table: Any) -> Any:
+        """Return an Arrow table whose decimals have only the places of the results, for display."""
+        for name, (_, kind) in self.columns.items():
+            if arrow().types.is_decimal(table[name].type):
+                column = table[name].cast(arrow().decimal256(76, kind.scale))
+                table = table.set_column(table.column_names.index(name), name, column)
+        return table
+
+    def arrays(self, rows: Sequence[Record]) -> list[Any]:
+        """Return the flat columns of nested rows as Arrow arrays."""
+        return [
+            arrow().array([kind.storable(cell_at(row, path)) for row in rows], kind.arrow_type())
+            for path, kind in self.columns.values()
+        ]
+
+
+def _bookkeeping(row: BatchRow) -> Record:
+    return {
+        "id": row.id,
+        "position": None if row.position < 0 else row.position,
+        "cause": row.cause or None,
+        "attempts": row.attempts,
+        "tokens": row.cost.tokens,
+        "usd": row.cost.usd,
+        "usd_at_least": row.cost.usd_at_least,
+        "seconds": row.cost.seconds,
+        "effects": [
+            {
+                "name": effect.name,
+                "step": effect.step,
+                "status": effect.status,
+                "arguments": json.dumps(effect.arguments, ensure_ascii=False),
+                "result": json.dumps(effect.result, ensure_ascii=False),
+            }
+            for effect in row.effects
+        ],
+        "run_id": row.run_id,
+        "input_changed": row.input_changed,
+        "outdated": row.outdated,
+        "score": row.score,
+        "finding": row.finding,
+        "model": row.model,
+        "probability": row.probability,
+        "accepted": row.accepted,
+        "edited_by": row.edited_by,
+        "pipeline_version": row.pipeline_version,
+    }
+
+
+def arrow_type(kind: str) -> Any:
+    """Return the Arrow type for a type name."""
+    return ColumnType.parse(kind).arrow_type()
+
+
+def concatenated(tables: Sequence[Any]) -> Any:
+    """Return one `pyarrow.Table` with the rows of several."""
+    return arrow().concat_tables(tables)
+
+
+def data_frame(table: Any) -> Any:
+    """Convert a table to pandas, which by default turns integers into floats if one is null."""
+    import pandas as pd  # noqa: PLC0415
+
+    pa = arrow()
+    nullable = {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }
+    return table.to_pandas(types_mapper=nullable.get)

@@ -1,0 +1,1 @@
+"""The user's table of results, in memory and in files."""

@@ -1,0 +1,233 @@
+"""The table of a batch's results: the columns of its input, followed by the `ResultColumns`.
+
+Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sqlite3
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from msgspec import msgpack
+
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.batch._columns.arrow_views import without_views
+from agentraft_ray.batch._columns.column_types import cell_text
+from agentraft_ray.batch._columns.schema import (
+    Record,
+    ResultColumns,
+    ResultRows,
+    arrow,
+    arrow_type,
+    concatenated,
+    data_frame,
+)
+from agentraft_ray.batch._reading.layout import Layout
+from agentraft_ray.batch._results import BatchRow
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
+from agentraft_ray.checkpoint._encryption import Cipher
+
+__all__ = ["ResultTable", "TableRow"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
+
+
+class TableRow(NamedTuple):
+    """A row's place in the input, its result, input cells, step outputs and encoded index label."""
+
+    rank: int
+    row: BatchRow
+    cells: Record
+    steps: Sequence[Any] = ()
+    label: bytes | None = None
+
+
+class ResultTable:
+    """A table that sorts its rows by rank, in a database that moves to disk beyond 2 MB.
+
+    Call `add` for all rows first, because any row may add a column or change its type.
+
+    Args:
+        cipher: Encrypts the rows on disk.
+        inputs: The input columns to show, or None for all.
+        explode: The name of a list whose items become rows.
+        infers_types: Whether the values give a type to untyped output fields, as with `explode`.
+    """
+
+    def __init__(
+        self,
+        cipher: Cipher,
+        layout: Layout,
+        results: ResultColumns,
+        inputs: Sequence[str] | None,
+        explode: str | None = None,
+        *,
+        infers_types: bool = False,
+    ) -> None:
+        self._explode = explode
+        self._infers_types = infers_types or bool(explode)
+        self.size = 0
+        self._cipher = cipher
+        self._layout = layout
+        self._results = results
+        self._inputs = dict.fromkeys(layout.kinds if inputs is None else inputs)
+        self._db = sqlite3.connect("", check_same_thread=False)
+        # A thread may still be reading after a cancellation, and closing SQLite then crashes.
+        weakref.finalize(self, self._db.close).atexit = False
+        self._db.executescript(
+            "CREATE TABLE rows (rank INTEGER, data BLOB); CREATE INDEX ranks ON rows (rank);"
+        )
+
+    def add(self, rows: Iterable[TableRow]) -> None:
+        """Add rows in any order."""
+        for rank, row, cells, steps, label in rows:
+            self.size += 1
+            self._inputs |= dict.fromkeys(cells)
+            parts = encode_output(cells), encode_output(self._results.values(row, steps)), label
+            data = self._cipher.encrypt_blob("spool", b"", msgpack.encode(parts))
+            self._db.execute("INSERT INTO rows VALUES (?, ?)", (rank, data))
+
+    def _chunks(self) -> Iterator[list[list[Any]]]:
+        """Yield chunks of rows, each with its encoded cells, results and label, and its rank."""
+        cursor = self._db.execute("SELECT rank, data FROM rows ORDER BY rank, rowid")
+        while chunk := cursor.fetchmany(CHUNK_ROWS):
+            yield [
+                [*msgpack.decode(self._cipher.decrypt_blob("spool", b"", data)), rank]
+                for rank, data in chunk
+            ]
+
+    @property
+    def inputs(self) -> list[str]:
+        """The names of the input columns."""
+        return list(self._inputs)
+
+    @cached_property
+    def form(self) -> ResultRows:
+        """The other columns."""
+
+        def examples() -> Iterator[list[Any]]:
+            return (decode_output(row[1]) for chunk in self._chunks() for row in chunk)
+
+        return self._results.arranged(
+            self._inputs, self._explode, examples if self._infers_types else None
+        )
+
+    def warn_about_names(self) -> None:
+        """Log a warning if result columns were renamed."""
+        self._results.warn_about_names(self._inputs)
+
+    def records(self) -> Iterator[list[Record]]:
+        """Yield the nested rows in chunks."""
+        for chunk in self._chunks():
+            rows: list[Record] = []
+            for cells, results, *_ in chunk:
+                inputs = self._inputs | decode_output(cells)
+                rows += (inputs | row for row in self.form.nested(decode_output(results)))
+            yield rows
+
+    def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
+        for chunk in self._chunks() if names else ():
+            rows = [decode_output(cells) for cells, *_ in chunk]
+            yield from ((name, [row.get(name) for row in rows]) for name in names)
+
+    def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
+        """Return the types that hold every value of their column unchanged."""
+        interval = str(arrow().month_day_nano_interval())  # Parquet cannot store it.
+        kept = {
+            name: kind
+            for name, kind in types.items()
+            if kind != arrow().null() and interval not in str(kind)
+        }
+        for name, values in self._columns(list(kept)):
+            with contextlib.suppress(*_MISFITS):
+                if name not in kept or arrow().array(values, kept[name]).to_pylist() == values:
+                    continue
+            del kept[name]
+        return kept
+
+    @cached_property
+    def _declared_types(self) -> dict[str, Any]:
+        pa = arrow()
+        layout = self._layout
+        types = {name: arrow_type(kind) for name, kind in layout.kinds.items() if kind}
+        fields = pa.ipc.read_schema(pa.py_buffer(layout.schema)) if layout.schema else ()
+        for field in map(without_views, fields):
+            if pa.types.is_dictionary(field.type):  # The order of categories is not stored.
+                types[field.name] = pa.dictionary(field.type.index_type, field.type.value_type)
+            elif field.type != pa.null():
+                types[field.name] = field.type
+        return self._exact({name: types[name] for name in self._inputs if name in types})
+
+    @cached_property
+    def _input_types(self) -> dict[str, Any]:
+        """The declared or else the inferred types. A column without an exact type is text."""
+        pa = arrow()
+        inferred = dict[str, Any]()
+        for name, values in self._columns([*self._inputs.keys() - self._declared_types.keys()]):
+            with contextlib.suppress(*_MISFITS):
+                kinds = inferred.get(name, pa.null()), pa.array(values).type
+                schemas = [pa.schema([(name, kind)]) for kind in kinds]
+                [kind] = pa.unify_schemas(schemas, promote_options="permissive").types
+                if "struct<>" not in str(kind):  # Parquet cannot store it.
+                    inferred[name] = kind
+        return self._declared_types | self._exact(inferred)
+
+    @cached_property
+    def schema(self) -> Any:
+        """The `pyarrow.Schema`."""
+        pa = arrow()
+        inputs = [(name, self._input_types.get(name, pa.string())) for name in self._inputs]
+        return pa.schema([*inputs, *self.form.schema()])
+
+    def tables(self) -> Iterator[Any]:
+        """Yield the rows in chunks, each a `pyarrow.Table`."""
+        converted = set[str]()
+        for chunk in self.records():
+            columns = {name: [row[name] for row in chunk] for name in self._inputs}
+            for name in self._inputs.keys() - self._input_types.keys():
+                if not all(isinstance(cell, str | None) for cell in columns[name]):
+                    converted.add(name)
+                columns[name] = list(map(cell_text, columns[name]))
+            yield arrow().table([*columns.values(), *self.form.arrays(chunk)], schema=self.schema)
+        if converted:
+            message = "Input columns whose values have no common type are written as text: %s."
+            _log.warning(message, ", ".join(map(repr, sorted(converted))))
+
+    def to_arrow(self) -> Any:
+        """Return a `pyarrow.Table`."""
+        return concatenated(list(self.tables()) or [self.schema.empty_table()])
+
+    def to_pandas(self) -> Any:
+        """Return a data frame with the dtypes and the index of the input."""
+        import pandas as pd  # noqa: PLC0415
+
+        table = self.to_arrow()
+        layout = self._layout
+        frame = data_frame(self.form.trimmed(table))
+        for name in self._inputs:
+            if not table[name].null_count:
+                frame[name] = table[name].to_pandas()
+            if isinstance(frame[name].dtype, pd.CategoricalDtype):
+                frame[name] = frame[name].cat.reorder_categories(sorted(frame[name].cat.categories))
+            elif name in layout.dtypes and name in self._declared_types:
+                with contextlib.suppress(*_MISFITS):  # The dtype cannot hold a missing value.
+                    frame[name] = frame[name].astype(layout.dtypes[name])
+        frame.index = pd.Index(
+            [
+                rank if label is None else decode_output(label)
+                for chunk in self._chunks()
+                for _, results, label, rank in chunk
+                for _ in self.form.nested(decode_output(results))
+            ]
+        )
+        if frame.index.nlevels != len(layout.index):
+            return frame
+        levels = (self._inputs.keys() & layout.index) - layout.dtypes.keys()
+        return frame.drop(columns=list(levels)).rename_axis(list(layout.index))

@@ -1,0 +1,86 @@
+"""Builds the public rows of a batch from its entries, a chunk at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from agentraft_ray._protocol.records import Answers, TaskRecord
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._exporting.included import tasks_of_rows
+from agentraft_ray.batch._results import BatchRow
+from agentraft_ray.batch._rows.outcomes import read_output
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Result
+from agentraft_ray.checkpoint._log.outputs import PastType
+from agentraft_ray.client import Client
+from agentraft_ray.errors import RunExpired, RunNotFound
+
+__all__ = ["read_rows", "row_of"]
+
+
+async def read_rows(
+    client: Client,
+    table: BatchTable,
+    entries: Sequence[Entry],
+    output_type: PastType,
+    *,
+    with_inputs: bool,
+) -> list[BatchRow]:
+    """Return the rows of some entries. Raises RunExpired if a large output has expired."""
+    tasks = await tasks_of_rows(client.logs, table, entries) if with_inputs else {}
+    results = [(entry, entry.result) for entry in entries]
+    reads = [
+        _large_output(client, table, entry, it) for entry, it in results if it and not it.output
+    ]
+    large = iter(await asyncio.gather(*reads))
+    rows = []
+    for entry, result in results:
+        output = output_type.decode(result.output or next(large)) if result else None
+        rows.append(row_of(table, entry, output, tasks.get(entry.position)))
+    return rows
+
+
+def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
+    """Return the public form of an entry, with its decoded output and the task of its run."""
+    run_id = table.run_id(entry) if entry.has_run else None
+    result = entry.result
+    known = entry.right_answer()
+    answers = (result and result.answers) or Answers()
+    return BatchRow(
+        id=entry.id,
+        position=entry.position,
+        status=entry.status,
+        cause=entry.cause,
+        reason=entry.reason,
+        attempts=entry.attempts,
+        cost=entry.cost.cost().view(),
+        effects=tuple(effect.action(table.run_id(entry)) for effect in entry.effects),
+        output=output,
+        run_id=run_id,
+        input_changed=entry.input_changed,
+        outdated=entry.is_outdated,
+        accepted=(result.accepted or None) if result else None,
+        edited_by=(result.edited_by or None) if result else None,
+        pipeline_version=((result or entry).version or None) if run_id else None,
+        code_digest=entry.code or None,
+        score=entry.score,
+        finding=entry.finding or None,
+        model="; ".join(answers.models) or None,
+        probability=answers.probability,
+        inputs=None if task is None else decode_output(task.inputs),
+        answer=decode_output(known.value) if known and known.value else None,
+    )
+
+
+async def _large_output(client: Client, table: BatchTable, entry: Entry, result: Result) -> bytes:
+    run_id = table.run_id(entry, result.generation)
+    try:
+        return await read_output(client, await client.logs.fold(run_id))
+    except (RunNotFound, RunExpired) as error:
+        message = (
+            f"The output of row {entry.id!r} of batch {table.name!r} was too large to keep in "
+            "the batch, and its run has expired. Export a batch within the retention of its "
+            "runs, or configure an archive."
+        )
+        raise RunExpired(message, run_id=run_id, outcome="succeeded") from error

@@ -1,0 +1,37 @@
+"""The renaming of a document's row, which keeps its key and therefore its runs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+
+from msgspec.structs import replace
+
+from agentraft_ray.batch._planning.plan_file import Rename
+from agentraft_ray.batch._reading.input import InputRow, RowReader
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head, Transaction
+from agentraft_ray.errors import AgentRaftError
+
+__all__ = ["keyed_chunks", "rename_rows"]
+
+
+async def keyed_chunks(
+    reader: RowReader, table: BatchTable, head: Head
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of an input, in which each renamed row has its original key."""
+    async for rows in reader.chunks(head.salt):
+        keys = await table.current_keys(head, [row.key for row in rows])
+        yield [replace(row, key=key) for row, key in zip(rows, keys, strict=True)]
+
+
+async def rename_rows(renames: Sequence[Rename], transaction: Transaction) -> None:
+    """Give rows their new ids, unless another process has done so."""
+    entries = await transaction.find([rename.key for rename in renames])
+    rivals = await transaction.find([rename.unused_key for rename in renames])
+    pending = []
+    for rename, entry, rival in zip(renames, entries, rivals, strict=True):
+        if entry is None or rival is not None or entry.id not in (rename.old_id, rename.new_id):
+            raise AgentRaftError("Another process has changed a renamed row. Run the batch again.")
+        if entry.id == rename.old_id:
+            pending.append((entry, rename.new_id))
+    for entry, new_id in pending:
+        transaction.rename(entry, new_id)

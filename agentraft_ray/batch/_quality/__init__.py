@@ -1,0 +1,1 @@
+"""The grading, correction and comparison of a batch's results."""

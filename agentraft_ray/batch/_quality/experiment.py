@@ -1,0 +1,454 @@
+"""Runs a pipeline on some rows of a batch, in a batch of its own. See decision 0171.
+
+The experiment has the salt of its batch, so a row has the same key and content in both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import logging
+import math
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import ExperimentScope
+from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_experiment
+from agentraft_ray._worker.journal.experiments import unconfirmed_tool
+from agentraft_ray._worker.journal.interception import BUILT_IN_READS
+from agentraft_ray.batch._planning.plan_file import Spool
+from agentraft_ray.batch._planning.renames import keyed_chunks
+from agentraft_ray.batch._quality.audit_ranks import AuditRanks
+from agentraft_ray.batch._quality.comparer import check_shapes, last_shape
+from agentraft_ray.batch._quality.own_outputs import own_output
+from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, NO_OUTCOME, SAME_VERSION
+from agentraft_ray.batch._quality.recorded_calls import RecordedCalls
+from agentraft_ray.batch._reading.input import InputRow, RowReader
+from agentraft_ray.batch._reading.layout import Layout
+from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
+from agentraft_ray.batch._rows.reruns import Reruns
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchSettings,
+    BatchTable,
+    Entry,
+    Head,
+    Origin,
+    Transaction,
+    checked_settings,
+    experiments_of,
+)
+from agentraft_ray.checkpoint._holds import delete_experiment, expire_with_batch
+from agentraft_ray.checkpoint._retention import RETENTION_FIELD, Retention
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
+from agentraft_ray.client import Client, Decision
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
+from agentraft_ray.limits import Budget
+
+__all__ = ["BatchExperiment", "Confirm", "delete_experiments", "tool_names"]
+
+Confirm = Callable[[Sequence[str]], bool]
+"""A function that receives the names of undeclared tools, and returns whether they may run."""
+
+_Drive = Callable[[BatchTable, AsyncIterator[list[InputRow]]], Awaitable[BatchStatus]]
+
+_log = logging.getLogger("agentraft_ray")
+
+_MAX_ROUNDS = 100  # The number of consecutive approvals in one row.
+_INSPECTED_ROWS = 20  # The number of the batch's runs whose tools are confirmed beforehand.
+
+
+def tool_names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[str]:
+    """Return the names of tools that are given as names or functions. Raises InvalidConfig."""
+    if isinstance(given, str):
+        raise InvalidConfig(
+            f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}]."
+        )
+    return frozenset(
+        item if isinstance(item, str) else getattr(item, "name", None) or item.__name__
+        for item in given
+    )
+
+
+@dataclass
+class BatchExperiment:
+    """One call of `Batch.experiment`, which describes the attributes.
+
+    Attributes:
+        drive: Runs some rows of the experiment's table.
+    """
+
+    runner: CoordinatorPort
+    batch: BatchTable
+    drive: _Drive
+    sample: int
+    budget: Budget | None
+    read_only: frozenset[str]
+    confirm: bool | Confirm
+
+    async def run(self, settings: BatchSettings, reader: RowReader | None) -> str:
+        """Start or continue the experiment, and return its name.
+
+        Args:
+            settings: The batch's settings, with those that the user has passed this time.
+            reader: The present input, if the user has passed one.
+        """
+        await self._check(settings)
+        changed = await self._changed_keys(reader)
+        found = set[str]()
+        while True:
+            table = await self._open(changed)
+            await self._run_rows(table)
+            if not (tools := await _unconfirmed_tools(table) - found):
+                await self._store_reuse(table)
+                return table.name
+            self._confirm(tools)
+            found |= tools
+            # A run keeps the tools that it was started with, so the rows start again.
+            await delete_experiment(self._client.store, table.name)
+
+    @property
+    def _client(self) -> Client:
+        return self.runner.client
+
+    async def _check(self, settings: BatchSettings) -> None:
+        if type(self.sample) is not int or self.sample < 1:
+            raise InvalidConfig(f"sample must be a positive number of rows, got {self.sample!r}.")
+        if is_experiment(self.batch.name):
+            raise InvalidConfig(
+                f"An experiment must start from a batch, got the experiment {self.batch.name!r}."
+            )
+        stored = (await self.batch.head()).settings
+        if (settings.goal, settings.columns) != (stored.goal, stored.columns):
+            raise InvalidConfig(
+                "An experiment must keep the goal and the columns of its batch, because it runs "
+                "the stored rows. Run a sample under another name, and compare the two batches."
+            )
+        checked_settings(budget=self.budget)
+        check_shapes(await last_shape(self.batch), self.runner.compiled.output_types[-1].shape)
+
+    async def _changed_keys(self, reader: RowReader | None) -> set[str]:
+        """Return the keys of the rows that have other content in the present input."""
+        changed = set[str]()
+        answers = 0
+        if reader is None:
+            return changed
+        with contextlib.closing(Spool(self._client.logs)) as spool:
+            async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
+                positions = await self.batch.positions_of([row.key for row in rows])
+                for row in rows:
+                    spool.add_row(replace(row, task=None), positions.get(row.key), starts=False)
+            for given in spool.by_position():
+                for entry in await self.batch.entries([*given]):
+                    row = given[entry.position]
+                    if entry.content != row.content:
+                        changed.add(entry.key)
+                    else:
+                        answers += row.answer not in (None, entry.answer)
+        if answers:
+            _log.warning(
+                "Batch %s: The input has %d new or edited answers, which an experiment ignores. "
+                "To use them, first run the batch with this input and its present version.",
+                self.batch.name,
+                answers,
+            )
+        return changed
+
+    async def _open(self, changed: set[str]) -> BatchTable:
+        """Return the table of this version's experiment, with all of its rows."""
+        head = await self.batch.head()
+        table = await self._existing(head)
+        is_new = table is None
+        if table is None:
+            name = experiment_prefix(self.batch.name) + secrets.token_hex(3)
+            table = BatchTable(self._client.logs, name)
+        size = 0 if is_new else (await table.head()).size
+        rows, skipped = await self._draw(table, self.sample - size, changed, is_new=is_new)
+        if not size and (obstacles := await self._count_obstacles(rows)) is not None:
+            skipped += obstacles
+            reasons = ", ".join(f"{count:,} {reason}" for reason, count in skipped.items())
+            raise InvalidConfig(
+                f"An experiment needs finished rows of another version, but batch "
+                f"{self.batch.name!r} has none ({reasons or 'no row has ended'}). Finish some "
+                "rows, or edit the pipeline. If an edit is not noticed, set a new Step(version=)."
+            )
+        self._confirm(await self._known_tools(rows))
+        if is_new:
+            await self._create(table, head)
+        elif (await table.head()).ended:
+            _log.warning(
+                "The experiment %s has already tried this version, and keeps its results. If you "
+                "have changed a limit, a data file, a variable or a notebook's other functions, "
+                "set a new Step(version=), or first remove the experiment with Batch.delete().",
+                table.name,
+            )
+
+        def configure(own: Head) -> None:
+            assert own.origin is not None
+            own.origin = replace(own.origin, skipped=dict(skipped) or own.origin.skipped)
+            own.settings = replace(own.settings, **checked_settings(budget=self.budget))
+
+        await table.change_head(configure)
+        for start in range(0, len(rows), CHUNK_ROWS):
+            await table.transact(partial(_add_rows, rows[start : start + CHUNK_ROWS]))
+        return table
+
+    async def _existing(self, head: Head) -> BatchTable | None:
+        compiled = self.runner.compiled
+        for name, own in (await experiments_of(self._client.logs, self.batch.name, head)).items():
+            tried = own.origin and (own.origin.version, own.origin.code)
+            if tried == (compiled.version, compiled.code):
+                return BatchTable(self._client.logs, name)
+        return None
+
+    async def _create(self, table: BatchTable, head: Head) -> None:
+        store = self._client.store
+        compiled = self.runner.compiled
+        _, [retention] = await store.read_table(
+            BATCH_TABLE_PREFIX + self.batch.name, [RETENTION_FIELD]
+        )
+        await expire_with_batch(store, table.name, self.batch.name)
+        await table.create(
+            retention=Retention.decode(retention) if retention else None,
+            origin=Origin(self.batch.name, compiled.version, compiled.code),
+            salt=head.salt,
+            settings=replace(head.settings, canary=0, provider_jobs=False),
+        )
+        await (await Layout.read(self.batch)).store(table)
+
+    async def _draw(
+        self, table: BatchTable, count: int, changed: set[str], *, is_new: bool
+    ) -> tuple[list[Entry], Counter[str]]:
+        """Return the next rows in a random order that starts with the audit's sample."""
+        skipped = Counter[str]()
+        if count <= 0:
+            return [], skipped
+        audit = await AuditRanks.read(self.batch)
+        seed = table.name.encode()
+
+        def rank(entry: Entry) -> float:
+            chance = int.from_bytes(digest_of_parts(seed, entry.key.encode())[:6]) / 2**48
+            return audit.place(entry.position, chance)
+
+        drawn = list[tuple[float, int]]()
+        async for entries in self._candidates(changed, skipped):
+            taken = {} if is_new else await table.positions_of([it.key for it in entries])
+            drawn += [(rank(it), it.position) for it in entries if it.key not in taken]
+            if len(drawn) > 2 * count:
+                drawn = heapq.nsmallest(count, drawn)
+        positions = [position for _, position in heapq.nsmallest(count, drawn)]
+        rows = list[Entry]()
+        for start in range(0, len(positions), CHUNK_ROWS):
+            entries = await self.batch.entries(positions[start : start + CHUNK_ROWS])
+            tasks = await self._client.logs.tasks([*map(self.batch.run_id, entries)])
+            rows += [entry for entry in entries if self.batch.run_id(entry) in tasks]
+        if len(rows) < len(positions):
+            skipped[NO_OUTCOME] = len(positions) - len(rows)
+        return rows, skipped
+
+    async def _candidates(
+        self, changed: set[str], skipped: Counter[str]
+    ) -> AsyncIterator[list[Entry]]:
+        """Yield the rows that may be drawn, and count the others in `skipped`.
+
+        They include the rows that have run again selectively, because omitting them is a bias.
+        """
+        reruns = Reruns((self.runner.compiled.version, self.runner.compiled.code))
+        tried = list[int]()
+        async for chunk in self.batch.scan():
+            entries = []
+            for entry in chunk:
+                if entry.is_gone:
+                    continue
+                if entry.status == "cancelled" and entry.has_run:
+                    skipped[CANCELLED] += 1
+                elif not (entry.has_ended or entry.has_run_again):
+                    continue
+                elif entry.input_changed or entry.key in changed:
+                    skipped[CHANGED] += 1
+                elif reruns.is_tried(entry) and entry.has_ended:
+                    tried.append(entry.position)
+                else:
+                    entries.append(entry)
+            reruns.add(entries)
+            yield entries
+        for start in range(0, len(tried), CHUNK_ROWS):
+            chunk = await self.batch.entries(tried[start : start + CHUNK_ROWS])
+            entries = [entry for entry in chunk if reruns.is_selected(entry)]
+            skipped.update([SAME_VERSION] * (len(chunk) - len(entries)))
+            yield entries
+
+    async def _count_obstacles(self, rows: Sequence[Entry]) -> Counter[str] | None:
+        """Count the drawn rows that cannot be compared by reason, or return None if any can be."""
+        compiled = self.runner.compiled
+        reasons = Counter[str]()
+        for entry in rows:
+            if (entry.version, entry.code) == (compiled.version, compiled.code):
+                reasons[SAME_VERSION] += 1
+            elif not entry.has_ended:
+                reasons["that are being run again"] += 1
+            elif (await own_output(self._client, self.batch, entry)).status == "unknown":
+                reasons[NO_OUTCOME] += 1
+            else:
+                return None
+        return reasons
+
+    async def _known_tools(self, rows: Sequence[Entry]) -> set[str]:
+        """Return the tools that the steps declare, and that the batch has called."""
+        tools = set[str]()
+        for step in self.runner.compiled.pipeline.block:
+            tools.update(getattr(step.fn, "undeclared_tools", ()))
+        for entry in rows[:_INSPECTED_ROWS]:
+            tools |= (await RecordedCalls.read(self._client.logs, self.batch.run_id(entry))).tools
+        return tools - BUILT_IN_READS
+
+    def _confirm(self, tools: set[str]) -> None:
+        unknown = sorted(tools - self.read_only)
+        if not unknown or self.confirm is True:
+            return
+        if not (callable(self.confirm) and self.confirm(unknown)):
+            raise InvalidConfig(
+                "The tools of an experiment must be effects or read-only, got "
+                f"{', '.join(unknown)}. They would run again. List the safe ones in read_only= "
+                "(--read-only), make the others effects, or pass confirm=True (--yes)."
+            )
+        self.read_only |= tools
+
+    async def _run_rows(self, table: BatchTable) -> None:
+        for _ in range(_MAX_ROUNDS):
+            status = await self.drive(table, self._inputs(table))
+            if status.state == "paused" or not await self._approve(table):
+                return
+
+    async def _inputs(self, table: BatchTable) -> AsyncIterator[list[InputRow]]:
+        """Yield the inputs of the experiment's rows that may not have started."""
+        async for entries in table.scan(("pending", "running")):
+            wanted = {entry.key: entry for entry in entries}
+            positions = await self.batch.positions_of([*wanted])
+            originals = await self.batch.entries([*positions.values()])
+            tasks = await self._client.logs.tasks([*map(self.batch.run_id, originals)])
+            rows = []
+            for original in originals:
+                own = wanted[original.key]
+                task = tasks.get(self.batch.run_id(original))
+                if original.is_erased:
+                    await table.transact(partial(_erase, own.position), [own.position])
+                elif task is not None and original.content == own.content:
+                    scope = await self._scope(original)
+                    task = replace(original.located(task), is_graded=True, experiment=scope)
+                    rows.append(InputRow(own.id, own.key, own.content, task, answer=own.answer))
+            if rows:
+                yield rows
+
+    async def _scope(self, original: Entry) -> ExperimentScope:
+        allowed = None if self.confirm is True else tuple(sorted(self.read_only))
+        if not await self._reuses_results(original):
+            return ExperimentScope(allowed)
+        calls = await RecordedCalls.read(self._client.logs, self.batch.run_id(original))
+        return await calls.add_results(ExperimentScope(allowed, await calls.read_receipts()))
+
+    async def _reuses_results(self, original: Entry) -> bool:
+        """Return True if a row's tools would now see another world than in the batch."""
+        head = await self.batch.head(max_age_s=math.inf)  # A batch is collected from its start.
+        return bool(original.effects) or head.collected is not None
+
+    async def _has_changed_world(self, table: BatchTable) -> bool:
+        """Return True if any row reuses results, because its effects may concern other rows."""
+        async for entries in table.scan():
+            positions = await self.batch.positions_of([entry.key for entry in entries])
+            for original in await self.batch.entries([*positions.values()]):
+                if await self._reuses_results(original):
+                    return True
+        return False
+
+    async def _store_reuse(self, table: BatchTable) -> None:
+        """Store the tools that have returned recorded results, and count the rows with others."""
+        logs = self._client.logs
+        reused = set[str]()
+        live_rows = 0
+        if not await self._has_changed_world(table):
+            return
+        async for entries in table.scan(("succeeded", "waiting", "failed")):
+            for run_id, task in (await logs.tasks([*map(table.run_id, entries)])).items():
+                recorded = _count_recorded(task.experiment or ExperimentScope())
+                made = await (await RecordedCalls.read(logs, run_id)).count_reads()
+                reused.update(name for name, _ in made & recorded)
+                live_rows += not BUILT_IN_READS.issuperset(name for name, _ in made - recorded)
+
+        def store(head: Head) -> None:
+            assert head.origin is not None
+            names = tuple(sorted(reused - BUILT_IN_READS))
+            head.origin = replace(head.origin, reused_tools=names, live_rows=live_rows)
+
+        await table.change_head(store)
+
+    async def _approve(self, table: BatchTable) -> bool:
+        """Give the routine approvals, so that later steps run. Return False if there are none."""
+        has_approved = False
+        async for entries in table.scan(["waiting"]):
+            run_ids = [table.run_id(entry) for entry in entries if entry.is_in_review]
+            has_approved |= any(await asyncio.gather(*map(self._approve_run, run_ids)))
+        return has_approved
+
+    async def _approve_run(self, run_id: str) -> bool:
+        has_approved = False
+        for wait in await self._client.waits(run_id):
+            if wait.cause != "approval":
+                continue
+            decision = Decision(wait.run_id, wait.id, "accept", by="experiment", is_bulk=True)
+            if wait.about == "question":
+                decision = Decision(wait.run_id, wait.id, "answer", "yes", by="experiment")
+            try:
+                await self._client.decide(decision)
+                has_approved = True
+            except StoreError:
+                raise
+            except AgentRaftError:  # For example, one of the step's verifiers could not run.
+                continue
+        return has_approved
+
+
+def _count_recorded(scope: ExperimentScope) -> Counter[tuple[str, bytes]]:
+    """Count the reads that a scope replaces, like `RecordedCalls.count_reads`."""
+    rules = {(rule, receipt.arguments) for receipt in scope.receipts for rule in receipt.rules}
+    return Counter([(result.name, result.key) for result in scope.results] + [*rules])
+
+
+async def _add_rows(originals: Sequence[Entry], transaction: Transaction) -> None:
+    found = await transaction.find([original.key for original in originals])
+    for original, known in zip(originals, found, strict=True):
+        if known is None:
+            # The answers let the pipeline grade the row, for processes that lack its key.
+            entry = Entry(transaction.head.size, original.id, original.key, original.content)
+            transaction.add(replace(entry, answer=original.answer, supplied=original.supplied))
+
+
+async def _erase(position: int, transaction: Transaction) -> None:
+    transaction.erase(transaction.get(position))
+
+
+async def _unconfirmed_tools(table: BatchTable) -> set[str]:
+    tools = set[str]()
+    async for entries in table.scan(["failed"]):
+        tools.update(filter(None, (unconfirmed_tool(entry.reason) for entry in entries)))
+    return tools
+
+
+async def delete_experiments(client: Client, batch: BatchTable) -> None:
+    """Delete a batch's experiments, or one experiment. Raises InvalidConfig if one is running."""
+    found = await experiments_of(client.logs, batch.name)
+    if is_experiment(batch.name):
+        found = {batch.name: await batch.head()}
+    for name, head in found.items():
+        if await BatchTable(client.logs, name).is_driven(head):
+            raise InvalidConfig(f"The experiment {name!r} is running. Stop it first.")
+    for name in found:
+        await delete_experiment(client.store, name)

@@ -1,0 +1,500 @@
+"""Matches the rows of two batches, and grades the outputs that differ."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._util.identity import digest_of_parts, is_experiment
+from agentraft_ray._values.shapes import Shape
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.journal.experiments import stop_in
+from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.grading import UNGRADABLE, Grader
+from agentraft_ray.batch._quality.own_outputs import OwnSteps, is_untouched, own_output
+from agentraft_ray.batch._reading.dropped_columns import cells_of, stored_tasks
+from agentraft_ray.batch._reading.input import is_content_id
+from agentraft_ray.batch._rows.reruns import Reruns
+from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
+from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, OwnOutput, RightAnswer
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchTable,
+    Entry,
+    Grade,
+    Head,
+    key_of,
+)
+from agentraft_ray.client import Client
+from agentraft_ray.errors import FileUnavailable, RunExpired, RunNotFound
+
+__all__ = ["CANCELLED", "CHANGED", "NO_OUTCOME", "SAME_VERSION", "Pair", "PairReader", "Side"]
+
+CANCELLED = "that were cancelled"
+CHANGED = "whose input has changed"
+NO_OUTCOME = "that wait before their last step, or whose log has expired"
+SAME_VERSION = "that already have this version"
+
+_EXPIRED = "whose log has expired"
+_EDITED = "that a reviewer has changed at a step that cannot be compared"
+_ASKED = "whose result depends on the answer to a question"
+_UNTRIED = "that a reviewer has changed, and that went wrong without that change"
+# This many rows are sorted together. A larger window needs more temporary space, but reads the
+# pages of batches with different orders less often.
+_WINDOW_ROWS = 256 * 1_024
+
+
+class Side(NamedTuple):
+    """A row in one of the two batches.
+
+    Attributes:
+        own: The compared output.
+        step: The name of the earlier step that has returned it, or `LAST_STEP`.
+        spec: The description of that earlier step.
+        entered: The value that a reviewer has entered for that step.
+        final: The own output of the last step, if it is known and is not the compared output.
+        is_wrong: Whether it has no compared output, because a reviewer has corrected an error of an
+            earlier step.
+    """
+
+    entry: Entry
+    own: OwnOutput
+    step: str = LAST_STEP
+    spec: StepSpec | None = None
+    entered: RightAnswer | None = None
+    final: OwnOutput | None = None
+    is_wrong: bool = False
+
+    @property
+    def effects(self) -> list[str]:
+        """The compared effects. Those after an earlier step depend on the reviewer's value."""
+        return effects_of(self.entry) if self.step == LAST_STEP else []
+
+    @property
+    def mark(self) -> bytes | None:
+        """The `mark_of` the output, or None if the row has not shipped."""
+        return None if self.own.data is None else mark_of(self.own.data, self.effects)
+
+
+class Pair(NamedTuple):
+    """A row in both batches. Both sides have the same `step`."""
+
+    old: Side
+    new: Side
+
+    @property
+    def differs(self) -> bool:
+        """True if the outputs or effects differ, or only one side has shipped."""
+        if self.old.own.data == self.new.own.data and not self.has_other_effects:
+            return False
+        return self.old.mark != self.new.mark
+
+    @property
+    def has_other_effects(self) -> bool:
+        return self.old.effects != self.new.effects
+
+    @property
+    def answer(self) -> RightAnswer | None:
+        """The right answer of the compared step."""
+        labels = [side.entry.right_answer(side.step) for side in self]
+        return _newest([*labels, self.old.entered, self.new.entered])
+
+    @property
+    def final_answer(self) -> RightAnswer | None:
+        """The right answer of the last step."""
+        return _newest([side.entry.right_answer() for side in self])
+
+
+def _newest(answers: Iterable[RightAnswer | None]) -> RightAnswer | None:
+    """Return the newest label in either batch, or else the answer from a table."""
+    found = [answer for answer in answers if answer is not None]
+    if not found:
+        return None
+    latest = max(found, key=lambda answer: answer.at)
+    from_table = next((it.value for it in found if it.value and not it.is_exact), None)
+    return latest if latest.value else replace(latest, value=from_table)
+
+
+class _Digests(NamedTuple):
+    """The digests of a task's goal and columns."""
+
+    goal: bytes
+    cells: dict[str, bytes]
+
+    @classmethod
+    def of(cls, task: TaskRecord) -> _Digests:
+        cells = {name: digest_of_parts(cell) for name, cell in cells_of(task).items()}
+        return cls(digest_of_parts(task.goal.encode()), cells)
+
+
+class _Row(NamedTuple):
+    """A row with the parts of its log that a comparison needs. They are None until it has ended."""
+
+    entry: Entry
+    own: OwnOutput | None
+    digests: _Digests | None
+
+
+@dataclass
+class PairReader:
+    """A reader of the common rows of two batches. Create it with `open`.
+
+    Attributes:
+        skipped: The number of common rows that cannot be compared, by reason.
+        unknown: The old and new positions of the rows that may be gains or losses. These are the
+            `rerun` rows, and the skipped rows whose missing outcome may be the fault of a version.
+        rerun: The number of common rows that either batch has run again selectively.
+        unfinished: The number of common rows that have yet to end in either batch.
+    """
+
+    client: Client
+    old: BatchTable
+    new: BatchTable
+    old_head: Head
+    new_head: Head
+    grader: Grader
+    compiled: CompiledPipeline | None
+    skipped: Counter[str] = field(default_factory=Counter)
+    unknown: list[tuple[int, int]] = field(default_factory=list)
+    rerun: int = 0
+    unfinished: int = 0
+
+    @classmethod
+    async def open(
+        cls, client: Client, old: str, new: str, compiled: CompiledPipeline | None
+    ) -> PairReader:
+        """Return the reader for the batches with these names. Raises BatchNotFound."""
+        old_table = BatchTable(client.logs, old)
+        new_table = BatchTable(client.logs, new)
+        old_head = await old_table.head()
+        grader = await Grader.of(client, new_table, compiled)
+        new_head = await new_table.head()
+        return cls(client, old_table, new_table, old_head, new_head, grader, compiled)
+
+    async def chunks(self) -> AsyncIterator[list[Pair]]:
+        """Yield the comparable rows. Each batch is read in its own order."""
+        self.skipped.clear()
+        self.unknown.clear()
+        self.rerun = 0
+        self.unfinished = 0
+        origin = self.new_head.origin
+        async for window in self._windows():
+            old_rows = Spooled(_Row, self.client.logs.cipher)
+            places = dict[int, int]()  # The index in `old_rows`, by the new position.
+            old_reruns = Reruns((origin.version, origin.code) if origin else None)
+            new_reruns = Reruns()
+            for chunk in _sorted_chunks(window):
+                entries = await self.old.entries(chunk)
+                places.update(
+                    (window[it.position], at) for at, it in enumerate(entries, len(old_rows))
+                )
+                old_rows.extend(await self._rows(self.old, entries))
+                old_reruns.add(filter(_is_present, entries))
+            for chunk in _sorted_chunks(places):
+                new_reruns.add(filter(_is_present, await self.new.entries(chunk)))
+            for chunk in _sorted_chunks(places):
+                new_rows = await self._rows(self.new, await self.new.entries(chunk))
+                matched = [(old_rows[places[new.entry.position]], new) for new in new_rows]
+                yield await self._comparable(matched, old_reruns, new_reruns)
+
+    async def _windows(self) -> AsyncIterator[dict[int, int]]:
+        """Yield the new positions of the common rows by their old positions, in large parts."""
+        window = dict[int, int]()
+        is_old_smaller = self.old_head.size < self.new_head.size
+        async for entries in (self.old if is_old_smaller else self.new).scan():
+            if is_old_smaller:
+                window |= await self._positions_in(self.new, self.new_head, entries)
+            else:
+                found = await self._positions_in(self.old, self.old_head, entries)
+                window |= {old: new for new, old in found.items()}
+            if len(window) >= _WINDOW_ROWS:
+                yield window
+                window = {}
+        yield window
+
+    async def _positions_in(
+        self, other: BatchTable, head: Head, entries: Sequence[Entry]
+    ) -> dict[int, int]:
+        """Return the positions that some rows have in the other batch, by their own positions."""
+        entries = [entry for entry in entries if _is_present(entry)]
+        keys: Sequence[str] = [entry.key for entry in entries]
+        if self.old_head.salt != self.new_head.salt:
+            keys = await other.current_keys(
+                head, [key_of(head.salt, it.id or "") for it in entries]
+            )
+        found = await other.positions_of(keys)
+        return {
+            it.position: found[key] for it, key in zip(entries, keys, strict=True) if key in found
+        }
+
+    async def position_of(self, row_id: str) -> int | None:
+        """Return the position of a row in the old batch, or None."""
+        keys = await self.old.current_keys(self.old_head, [key_of(self.old_head.salt, row_id)])
+        return (await self.old.positions_of(keys)).get(keys[0])
+
+    async def pairs(self, matched: Sequence[tuple[Entry, Entry]]) -> list[Pair]:
+        """Return the comparable rows among some old and new entries, which `chunks` has yielded."""
+        old_rows = await self._rows(self.old, [old for old, _ in matched])
+        new_rows = await self._rows(self.new, [new for _, new in matched])
+        return await self._comparable(zip(old_rows, new_rows, strict=True), Reruns(), Reruns())
+
+    async def _rows(self, table: BatchTable, entries: Sequence[Entry]) -> list[_Row]:
+        doubtful = [it for it in entries if it.has_ended and self._needs_task(it)]
+        tasks = await stored_tasks(self.client.logs, table, doubtful)
+        rows = []
+        for entry in entries:
+            own = await own_output(self.client, table, entry) if entry.has_ended else None
+            task = tasks.get(entry.position)
+            rows.append(_Row(entry, own, None if task is None else _Digests.of(task)))
+        await asyncio.sleep(0)
+        return rows
+
+    def _needs_task(self, entry: Entry) -> bool:
+        """Return True if neither the id nor the content shows that a row has the same input."""
+        has_columns = bool(self.old_head.settings.id_column or self.new_head.settings.id_column)
+        has_same_salt = self.old_head.salt == self.new_head.salt
+        return not has_same_salt and (has_columns or not is_content_id(entry.id))
+
+    async def _comparable(
+        self, matched: Iterable[tuple[_Row, _Row]], old_reruns: Reruns, new_reruns: Reruns
+    ) -> list[Pair]:
+        pairs = []
+        for old, new in matched:
+            if not (_is_present(old.entry) and _is_present(new.entry)):
+                continue
+            is_unknown = False
+            if problem := self._input_problem(old, new):
+                self.skipped[problem] += 1
+                is_unknown = problem == CHANGED  # A user may have corrected the wrong rows.
+            elif old_reruns.is_selected(old.entry) or new_reruns.is_selected(new.entry):
+                self.rerun += 1
+                is_unknown = True
+            elif reason := self._reason_to_skip(old.entry, new.entry):
+                self.skipped[reason] += 1
+                is_unknown = _is_stopped(old.entry) != _is_stopped(new.entry)
+            elif old.own is None or new.own is None:
+                self.unfinished += 1
+            else:
+                sides = Pair(Side(old.entry, old.own), Side(new.entry, new.own))
+                if isinstance(pair := await self._before_edits(sides), str):
+                    self.skipped[pair] += 1
+                    is_unknown = True
+                elif "unknown" in (pair.old.own.status, pair.new.own.status):
+                    self.skipped[NO_OUTCOME] += 1
+                    is_unknown = pair.old.own.status != pair.new.own.status
+                else:
+                    pairs.append(pair)
+            if is_unknown:
+                self.unknown.append((old.entry.position, new.entry.position))
+        return pairs
+
+    async def _before_edits(self, pair: Pair) -> Pair | str:
+        """Return a row at the first step that a reviewer has changed, or the reason to skip it.
+
+        The later steps of such a row show the reviewer's work, and not the pipeline's.
+        """
+        may_be_edited = any(map(_may_be_edited, pair))
+        # An entry does not show the answers in child runs, which an experiment lacks.
+        if not (may_be_edited or (is_experiment(self.new.name) and pair.differs)):
+            return pair
+        try:
+            runs = [
+                await OwnSteps.read(self.client, table.run_id(side.entry))
+                for table, side in zip((self.old, self.new), pair, strict=True)
+            ]
+        except (RunExpired, RunNotFound):
+            return _EDITED if may_be_edited else pair
+        if all(run.has_asked for run in runs) and any(run.is_answered for run in runs):
+            return _ASKED
+        changes = []
+        for side, run in zip(pair, runs, strict=True):
+            if _is_edited(side, run):
+                if run.changed is None:  # The reviewer has changed a step of a child run.
+                    return _EDITED
+                changes.append((run.changed, run.state.plan.name(run.changed)))
+        if not changes:
+            return pair
+        _, step = min(changes)
+        old = await _side_at(step, pair.old, runs[0])
+        new = await _side_at(step, pair.new, runs[1])
+        if old is None or new is None or not _have_same_type(old, new):
+            return _EDITED
+        if not Pair(old, new).differs:
+            return _UNTRIED if await self._has_unexplained_error(Pair(old, new)) else Pair(old, new)
+        at_step = Pair(_without_unshipped_output(old), _without_unshipped_output(new))
+        if await self._has_unseen_result(at_step, old, new):
+            return Pair(pair.old._replace(is_wrong=True), pair.new)
+        if await self._has_unseen_result(at_step, new, old):
+            return Pair(pair.old, pair.new._replace(is_wrong=True))
+        return at_step
+
+    async def _has_unexplained_error(self, pair: Pair) -> bool:
+        """Return True if a later step went wrong after an equal output that may have been right.
+
+        A reviewer may have reworded a text, or corrected it. The error is then either the later
+        step's own, or the one that the reviewer has prevented.
+        """
+        entry = pair.new.entry
+        is_rejected = all(side.entered is None for side in pair)
+        equal = await self._grade(self.grader_for(pair), pair.old, entry, pair.answer)
+        if is_rejected or equal == "wrong":
+            return False
+        for side in pair:
+            if side.final is not None:
+                last = Side(side.entry, side.final)
+                grade = await self._grade(self.grader, last, entry, pair.final_answer)
+                if grade in ("wrong", "no_result"):
+                    return True
+        return False
+
+    async def _has_unseen_result(self, pair: Pair, edited: Side, other: Side) -> bool:
+        """Return True if a side has avoided the other's error, but has then reached another result.
+
+        A later step may have failed in place of the edited one, so the result needs a label.
+        """
+        if edited.entered is None or other.final is None or other.final.data is None:
+            return False
+        result = edited.entry.result
+        own_mark = Side(other.entry, other.final).mark
+        if (
+            result
+            and result.output
+            and mark_of(result.output, effects_of(edited.entry)) == own_mark
+        ):
+            return False
+        grader = self.grader_for(pair)
+        grades = [
+            await self._grade(grader, side, pair.new.entry, edited.entered)
+            for side in (edited, other)
+        ]
+        return grades == ["wrong", "right"]
+
+    def _reason_to_skip(self, old: Entry, new: Entry) -> str:
+        if "cancelled" in (old.status, new.status):
+            return CANCELLED
+        if FileUnavailable.__name__ in (old.cause_kind, new.cause_kind):
+            return "whose file was unavailable"
+        if not is_experiment(self.new.name):
+            return ""
+        if stop := stop_in(new.reason):
+            return f"because {stop.rstrip('.')}"
+        if new.has_ended and (old.version, old.code) == (new.version, new.code):
+            return SAME_VERSION
+        return ""
+
+    def _input_problem(self, old: _Row, new: _Row) -> str:
+        """Return why the two runs of a row may have had other inputs, or ""."""
+        if self.old_head.salt == self.new_head.salt:
+            return "" if old.entry.content == new.entry.content else CHANGED
+        if old.entry.has_ended and new.entry.has_ended and self._needs_task(old.entry):
+            return _problem(old.digests, new.digests)
+        return ""
+
+    def grader_for(self, pair: Pair) -> Grader:
+        """Return the grader of the step at which a row is compared."""
+        spec = pair.new.spec
+        return self.grader if spec is None else self.grader.for_step(spec, self.compiled)
+
+    async def grades(self, pair: Pair) -> tuple[Grade, Grade]:
+        """Return the grades of the old and the new side of a row that differs."""
+        answer = pair.answer or RightAnswer()
+        old = await self._grade_side(pair.old, pair)
+        new = await self._grade_side(pair.new, pair)
+        if old == new == "right" and pair.has_other_effects:  # A value does not judge effects.
+            old = old if pair.old.mark in answer.marks else "unmeasured"
+            new = new if pair.new.mark in answer.marks else "unmeasured"
+        return old, new
+
+    async def _grade_side(self, side: Side, pair: Pair) -> Grade:
+        """Return a side's grade. A result that is known to be wrong overrides an earlier step."""
+        if side.is_wrong:
+            return "wrong"
+        if side.final is not None:
+            last = Side(side.entry, side.final)
+            if await self._grade(self.grader, last, pair.new.entry, pair.final_answer) == "wrong":
+                return "wrong"
+        return await self._grade(self.grader_for(pair), side, pair.new.entry, pair.answer)
+
+    async def _grade(
+        self, grader: Grader, side: Side, new: Entry, answer: RightAnswer | None
+    ) -> Grade:
+        entry = side.entry
+        if side.own.data is None:
+            return "no_result"
+        if answer is None:
+            return "unmeasured"
+        if side.step == LAST_STEP and entry.grades is not None and entry.right_answer() == answer:
+            return entry.grades.own
+        try:
+            return await grader.grade(side.own.data, side.effects, answer, await grader.task(new))
+        except UNGRADABLE:
+            return "unmeasured"
+
+
+def _may_be_edited(side: Side) -> bool:
+    return side.own.status == "in_review" and not is_untouched(side.entry)
+
+
+def _is_edited(side: Side, run: OwnSteps) -> bool:
+    """Return True if a row lacks an own output only because a reviewer has stepped in."""
+    return _may_be_edited(side) and not run.needs_human
+
+
+async def _side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
+    """Return a side with its output of a step, or None if that is unknown."""
+    if (index := run.state.plan.index_of(step)) is None:
+        return None
+    is_known = side.own.status != "unknown" and not _is_edited(side, run)
+    final = side.own if is_known else None
+    if (data := await run.output(index)) is not None:
+        own = OwnOutput("shipped", data)
+    elif final is not None and not final.has_passed:
+        own = final
+    else:
+        return None
+    spec = run.state.plan.step(index)
+    return Side(side.entry, own, step, spec, await run.entered_value(index), final)
+
+
+def _have_same_type(old: Side, new: Side) -> bool:
+    """Return False if the declared types of an earlier step differ in more than their classes."""
+    shapes = [Shape.decode(side.spec.shape) for side in (old, new) if side.spec]
+    return len({(shape.kind, frozenset(shape.parts)) for shape in shapes if shape.type}) < 2
+
+
+def _without_unshipped_output(side: Side) -> Side:
+    """Return a side without its earlier step's output if a later step has not shipped."""
+    if side.final is None or side.final.has_passed:
+        return side
+    return side._replace(own=side.final)
+
+
+def _is_present(entry: Entry) -> bool:
+    return entry.id is not None and not (entry.is_gone or entry.is_invalid)
+
+
+def _is_stopped(entry: Entry) -> bool:
+    return entry.status == "cancelled" or bool(stop_in(entry.reason))
+
+
+def _sorted_chunks(positions: Iterable[int]) -> Iterator[list[int]]:
+    ordered = sorted(positions)
+    return (ordered[start : start + CHUNK_ROWS] for start in range(0, len(ordered), CHUNK_ROWS))
+
+
+def _problem(old: _Digests | None, new: _Digests | None) -> str:
+    """Compare the columns that both tasks have, because a version may read further columns."""
+    if old is None or new is None:
+        return _EXPIRED
+    if not old.cells and not new.cells:
+        return "" if old.goal == new.goal else CHANGED
+    names = old.cells.keys() & new.cells.keys()
+    is_same = all(old.cells[name] == new.cells[name] for name in names)
+    return "" if names and is_same else CHANGED

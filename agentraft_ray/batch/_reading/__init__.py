@@ -1,0 +1,1 @@
+"""The reading of a batch's input from files, tables and iterables."""

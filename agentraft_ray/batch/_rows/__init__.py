@@ -1,0 +1,1 @@
+"""The rules and operations that change one row of a batch."""

@@ -1,0 +1,67 @@
+"""The decision whether a row that is retried keeps its outputs, and only runs new verifiers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from agentraft_ray._engine.recovery import unreadable_outputs
+from agentraft_ray._protocol.kept_outputs import KeptOutputs, kept_outputs
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.batch._rows.versions import PipelineVersion, version_after
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Redo
+from agentraft_ray.checkpoint._log.run_log import RunLogs, is_same
+from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
+
+__all__ = ["NewChecks"]
+
+
+@dataclass(frozen=True)
+class NewChecks:
+    """The comparison of rows with one pipeline, which the planner and the driver share."""
+
+    logs: RunLogs
+    table: BatchTable
+    version: PipelineVersion
+    compiled: CompiledPipeline | None  # None in a process that only queues rows
+    _changes: dict[str, tuple[set[str], set[str]]] = field(default_factory=dict)
+
+    async def _changed(self, ids: str) -> tuple[set[str], set[str]]:
+        """Return the `changed_work` and the `changed_steps` since a row's version."""
+        if ids not in self._changes:
+            self._changes[ids] = (
+                await self.version.changed_work(self.table, ids),
+                await self.version.changed_steps(self.table, ids),
+            )
+        return self._changes[ids]
+
+    async def kept(self, entry: Entry, redo: Redo, state: RunState) -> KeptOutputs | None:
+        """Return the outputs that the row's next run keeps, or None if it checks none."""
+        if entry.input_changed or redo.fresh or redo.forgets or redo.has_undone:
+            return None
+        if entry.moved and not is_same(entry.moved, state.task):
+            return None
+        edited, parents = await self._changed(version_after(entry, state.versions))
+        edited = {*edited, redo.step}
+        if self.compiled is not None:
+            edited.update(await unreadable_outputs(self.logs, state.run_id, self.compiled))
+        if entry.version == self.version.id and redo.discards:
+            edited.update(map(state.plan.name, state.proposed))  # A retry discards these outputs.
+        return kept_outputs(state, self.version.plan, edited, parents, redo.on_reject)
+
+    async def is_only_checked(self, entry: Entry, redo: Redo) -> bool:
+        """Return True if a queued row repeats no work, unless a new verifier rejects an output."""
+        plan = self.version.plan
+        if entry.version == self.version.id or redo.step:
+            return False
+        if redo.status == "succeeded" and (await self._changed(entry.version))[0]:
+            return False  # This saves reading the logs after an edit of a prompt.
+        try:
+            state = await self.logs.fold(self.table.run_id(entry))
+        except (RunExpired, RunNotFound, LogCorrupted):
+            return False
+        needed = set(map(state.plan.name, filter(state.has_started, range(state.plan.size))))
+        if redo.status != "waiting":
+            needed = set(map(plan.name, range(plan.size)))
+        kept = await self.kept(entry, redo, state)
+        return kept is not None and needed <= kept.steps

@@ -1,0 +1,123 @@
+"""The rule for adaptive concurrency, against simulated services in virtual time."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import pytest
+
+from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
+
+
+@dataclass
+class Job:
+    """Rows of one call. The service refuses calls beyond `admits`, and slows beyond `shares`."""
+
+    rows: int = 20_000
+    seconds: Callable[[int], float] = lambda row: 10.0
+    spread: float = 0.0
+    admits: Callable[[float], float] = lambda now: math.inf
+    shares: float = math.inf
+    flaky: float = 0.0
+    supply: float = math.inf
+    seed: int = 0
+    rule: AdaptiveConcurrency = field(default_factory=lambda: AdaptiveConcurrency(None))
+
+    def __post_init__(self) -> None:
+        rng, rule = random.Random(self.seed), self.rule
+        events: list[tuple[float, bool, int, int]] = []
+        now, started, serving, refused = 0.0, 0, 0, 0
+        self.limits: list[int] = []
+        while events or started < self.rows:
+            while started < self.rows and len(events) < min(rule.limit, self.supply):
+                rule.start(started, now)
+                self.limits.append(rule.limit)
+                self.bottleneck = rule.bottleneck
+                heapq.heappush(events, (now + 0.001, True, started, 0))
+                started += 1
+            now, is_request, row, tries = heapq.heappop(events)
+            if not is_request:
+                serving -= 1
+                rule.end(row, now)
+            elif serving >= self.admits(now) or rng.random() < self.flaky:
+                rule.refuse(row)
+                refused += 1
+                delay_s = min(30, 2**tries) * rng.uniform(0.75, 1)
+                heapq.heappush(events, (now + delay_s, True, row, tries + 1))
+            else:
+                serving += 1
+                noise = rng.lognormvariate(-(self.spread**2) / 2, self.spread)
+                seconds = self.seconds(row) * noise * max(1, serving / self.shares)
+                heapq.heappush(events, (now + seconds, False, row, tries))
+        self.rows_per_s = self.rows / now
+        self.refused = refused / (refused + self.rows)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spread", [0.0, 0.2])
+def test_slow_calls_run_ten_times_faster_than_at_the_initial_limit(spread: float) -> None:
+    assert Job(spread=spread).rows_per_s >= 100
+
+
+def test_random_durations_do_not_stop_the_growth() -> None:
+    assert Job(spread=1.0).limits[-1] > 1_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capacity", [20, 200, 330])
+@pytest.mark.parametrize(("seconds", "spread"), [(1.0, 0.0), (10.0, 0.0), (10.0, 0.5)])
+def test_limit_settles_at_a_servers_capacity(capacity: int, seconds: float, spread: float) -> None:
+    job = Job(seconds=lambda _: seconds, spread=spread, admits=lambda _: capacity)
+    assert job.rows_per_s >= 0.8 * capacity / seconds
+    assert job.refused < 0.05
+    assert job.bottleneck == "overload"
+
+
+def test_growth_stops_when_latency_rises() -> None:
+    job = Job(shares=300, spread=0.2)
+    assert job.rows_per_s >= 0.8 * 30
+    assert max(job.limits) < 600
+    assert job.bottleneck == "latency"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("low", [50, 120, 150])
+def test_limit_follows_a_changing_capacity(low: int) -> None:
+    job = Job(admits=lambda now: low if 200 < now < 1_000 else 300, spread=0.2)
+    assert min(job.limits[2_000:]) <= low
+    assert job.limits[-1] >= 240
+    assert job.refused < 0.06  # The rows in progress at the drop keep retrying at any limit.
+
+
+def test_errors_that_do_not_depend_on_load_do_not_starve_the_batch() -> None:
+    assert Job(flaky=0.2, spread=0.2).rows_per_s >= 8
+
+
+def test_limit_recovers_if_most_rows_are_refused_at_any_load() -> None:
+    assert Job(rows=5_000, flaky=0.7, spread=0.2).limits[-1] >= 90
+
+
+@pytest.mark.slow
+def test_longer_rows_become_the_new_baseline() -> None:
+    job = Job(rows=40_000, seconds=lambda row: 1.0 if row < 2_000 else 10.0)
+    assert job.limits[-1] > job.limits[2_000]
+
+
+def test_unused_limit_does_not_grow() -> None:
+    job = Job(rows=2_000, supply=30)
+    assert (max(job.limits), job.bottleneck) == (100, "input")
+
+
+@pytest.mark.parametrize(
+    ("ceiling", "limit", "cause"),
+    [(None, 100, "effects"), (500, 500, "max_concurrency"), (1, 1, "max_concurrency")],
+)
+def test_effect_restores_the_initial_limit(ceiling: int | None, limit: int, cause: str) -> None:
+    rule = Job(rows=2_000, rule=AdaptiveConcurrency(ceiling)).rule
+    rule.note_effect()
+    job = Job(rows=2_000, rule=rule)
+    assert (set(job.limits), job.bottleneck) == ({limit}, cause)
