@@ -1,7 +1,6 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
-from agentraft_ray.batch._jobs.status import ProviderJob
 from agentraft_ray.batch._planning.forecast import CostForecast
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk
 from agentraft_ray.batch._quality.comparison import BatchComparison, ComparedBatch
@@ -12,6 +11,7 @@ from agentraft_ray.batch._results import (
     BatchState,
     BatchStatus,
     PauseKind,
+    ProviderJob,
     RowOutcome,
     RowStatus,
 )

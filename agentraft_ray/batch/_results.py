@@ -1,13 +1,15 @@
-"""The values that a batch returns: its status and its rows."""
+"""The values that a batch returns: its status, its jobs, and its rows with their causes."""
 
 from __future__ import annotations
 
+import time
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal
+from typing import Any, Literal, NotRequired, TypedDict
 
-from agentraft_ray._util.display import cost_text, html_facts
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.display import cost_text, duration_text, html_facts
 from agentraft_ray._values.codec import output_as_json
-from agentraft_ray.batch._jobs.status import ProviderJob
+from agentraft_ray.checkpoint._batches.jobs import JobState
 from agentraft_ray.checkpoint._batches.statuses import (
     ROW_OUTCOMES,
     ROW_STATUSES,
@@ -16,6 +18,9 @@ from agentraft_ray.checkpoint._batches.statuses import (
     RowOutcome,
     RowStatus,
 )
+from agentraft_ray.checkpoint._batches.table import Head
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import CostView
 from agentraft_ray.trace import Action
 
@@ -25,12 +30,80 @@ __all__ = [
     "BatchRow",
     "BatchState",
     "BatchStatus",
+    "Cause",
     "PauseKind",
+    "ProviderJob",
     "RowOutcome",
     "RowStatus",
+    "error_cause",
+    "jobs_of",
+    "shorten",
 ]
 
 BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
+
+_MAX_TEXT_CHARS = 2_000
+
+
+class Cause(TypedDict):
+    """The fields of an `Entry` that explain why the row has no good result."""
+
+    cause_kind: str
+    cause: str
+    reason: str
+    culprit: NotRequired[str]
+
+
+def error_cause(error: AgentRaftError) -> Cause:
+    """Return the cause of a row that failed outside its run."""
+    kind = type(error).__name__
+    return Cause(cause_kind=kind, cause=kind, reason=shorten(f"{kind}: {error}"))
+
+
+def shorten(text: str) -> str:
+    """Return plain text that is short enough to store in an entry."""
+    return abbreviated(plain_text(text), _MAX_TEXT_CHARS)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProviderJob:
+    """A job in which a provider answers the first requests of a batch's rows.
+
+    Attributes:
+        id: The provider's id of the job, or None while it is being submitted.
+        model: The model, as ``provider:name``.
+        state: "submitting" until the provider has accepted the job, and then "running" until a run
+            of the batch collects it. A "cancelled" job is still to be booked, and the provider's
+            copies of a "collected" job are still to be deleted.
+        rows: The number of rows that await a reply from the job.
+        age_s: The seconds since the job was submitted.
+    """
+
+    id: str | None
+    model: str
+    state: JobState
+    rows: int
+    age_s: float
+
+    def __str__(self) -> str:
+        return (
+            f"{self.id or 'without an id'} of {self.model} is {self.state}: {self.rows:,} rows, "
+            f"submitted {duration_text(self.age_s)} ago"
+        )
+
+
+def jobs_of(head: Head) -> tuple[ProviderJob, ...]:
+    """Return the jobs of a batch, oldest first."""
+    return tuple(
+        ProviderJob(
+            id=job.id or None,
+            model=f"{job.provider}:{job.model}",
+            state=job.state,
+            rows=head.awaited.get(token, 0),
+            age_s=max(0.0, time.time() - job.created_at),
+        )
+        for token, job in head.jobs.items()
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -87,6 +87,22 @@ LAYERS: dict[str, frozenset[str]] = {
     "__main__": frozenset({"cli"}),
 }
 
+# The parts of batch/. Each imports only the parts before it.
+BATCH_PARTS = (
+    "_results",
+    "_columns",
+    "_display",
+    "_reading",
+    "_rows",
+    "_exporting",
+    "_jobs",
+    "_planning",
+    "_quality",
+    "_running",
+    "_batch",
+    "__init__",
+)
+
 ANYWHERE = {"msgspec"}
 WHERE_USED = {
     "cachetools",
@@ -134,11 +150,11 @@ LAZY = {
     "vllm",
 }
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
-RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
+RAY_FILES = {"_ray_serve.py", "ray_dataset.py"}
 # The module of a training method is loaded on demand.
 TRAINING_METHODS = {"encoder.py", "classifier.py", "encoders.py", "head.py", "lora.py"}
 # These modules belong to an extra, and are loaded on demand.
-FILE_FORMATS = {"decoders.py", "html_text.py", "pages.py", "_workbook.py"}
+FILE_FORMATS = {"decoders.py", "html_text.py", "pages.py", "workbook.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
@@ -339,6 +355,17 @@ def test_imports_respect_layer_order() -> None:
         here, there = layer_of(imported.file), layer_imported(imported.module)
         if here != there and there not in LAYERS[here]:
             wrong.append(str(imported))
+    assert wrong == []
+
+
+def test_batch_imports_respect_folder_order() -> None:
+    wrong = []
+    for file in (PACKAGE / "batch").rglob("*.py"):
+        here = file.relative_to(PACKAGE / "batch").parts[0].removesuffix(".py")
+        allowed = BATCH_PARTS[: BATCH_PARTS.index(here) + 1]
+        # The text also contains the imports for annotations.
+        imported = re.findall(r"(?:from|import) agentraft_ray\.batch\b\.?(\w*)", file.read_text())
+        wrong += [f"{file} imports batch.{there}" for there in imported if there not in allowed]
     assert wrong == []
 
 

@@ -12,8 +12,9 @@ from statistics import fmean
 from typing import NamedTuple
 
 from agentraft_ray._util.intervals import critical_t
+from agentraft_ray.batch._reading.input import Inputs
 
-__all__ = ["MIN_POINTS", "Inputs", "Point", "Total", "extrapolate"]
+__all__ = ["MIN_POINTS", "Point", "Total", "extrapolate"]
 
 MIN_POINTS = 3
 _WARM_UP_ROWS = 10  # The first rows of a command fill the prompt caches.
@@ -24,13 +25,6 @@ class Point(NamedTuple):
 
     size: int
     cost: float
-
-
-class Inputs(NamedTuple):
-    """A number of rows, and the sum of their input sizes in bytes."""
-
-    rows: int
-    size: int
 
 
 class Total(NamedTuple):

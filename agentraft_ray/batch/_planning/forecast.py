@@ -12,14 +12,9 @@ from dataclasses import dataclass
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._jobs.steps import job_sources
 from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE, has_missed_cache
-from agentraft_ray.batch._planning.extrapolation import (
-    MIN_POINTS,
-    Inputs,
-    Point,
-    Total,
-    extrapolate,
-)
+from agentraft_ray.batch._planning.extrapolation import MIN_POINTS, Point, Total, extrapolate
 from agentraft_ray.batch._planning.row_costs import RowCost, RowCosts
+from agentraft_ray.batch._reading.input import Inputs
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.run_log import RunLogs

@@ -9,9 +9,8 @@ from typing import Literal, NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray.batch._planning.extrapolation import Inputs
 from agentraft_ray.batch._planning.row_costs import input_size, task_size
-from agentraft_ray.batch._reading.input import InputRow
+from agentraft_ray.batch._reading.input import InputRow, Inputs
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 

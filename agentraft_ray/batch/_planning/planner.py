@@ -23,7 +23,6 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._jobs.steps import describe_jobs
-from agentraft_ray.batch._planning.extrapolation import Inputs
 from agentraft_ray.batch._planning.forecast import CostForecast, Forecaster
 from agentraft_ray.batch._planning.mass_changes import Turnover, spread_rows
 from agentraft_ray.batch._planning.missing_rows import MissingRows
@@ -35,7 +34,7 @@ from agentraft_ray.batch._planning.row_costs import task_size
 from agentraft_ray.batch._planning.settled_rows import SettledRows
 from agentraft_ray.batch._planning.store_forecast import StoreForecast, StoreForecaster
 from agentraft_ray.batch._reading.dropped_columns import DroppedColumns, cells_of, stored_tasks
-from agentraft_ray.batch._reading.input import InputRow, RowReader, is_content_id
+from agentraft_ray.batch._reading.input import InputRow, Inputs, RowReader, is_content_id
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from agentraft_ray.batch._planning.extrapolation import Inputs
 from agentraft_ray.batch._planning.row_costs import task_size
 from agentraft_ray.batch._reading.dropped_columns import stored_tasks
+from agentraft_ray.batch._reading.input import Inputs
 from agentraft_ray.checkpoint._batches.sealing import is_sealable_batch
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._encryption import NoCipher

@@ -31,7 +31,8 @@ from agentraft_ray.batch._columns.schema import split_into_columns, union
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._reading.input import digest_content
 from agentraft_ray.batch._reading.layout import Layout, layout_of
-from agentraft_ray.batch._rows.outcomes import entry_with, error_cause, outcome_from
+from agentraft_ray.batch._results import error_cause
+from agentraft_ray.batch._rows.outcomes import entry_with, outcome_from
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,

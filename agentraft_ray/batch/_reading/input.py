@@ -30,10 +30,9 @@ from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encod
 from agentraft_ray._values.file import File, with_pages
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._columns.schema import with_locations
-from agentraft_ray.batch._planning.extrapolation import Inputs
 from agentraft_ray.batch._reading.layout import labels_of, layout_of
 from agentraft_ray.batch._reading.sources import Document, Unreadable, is_repeatable, open_source
-from agentraft_ray.batch._rows.outcomes import error_cause
+from agentraft_ray.batch._results import error_cause
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
@@ -45,6 +44,7 @@ from agentraft_ray.pipeline._placeholders import PLACEHOLDER
 __all__ = [
     "BatchInput",
     "InputRow",
+    "Inputs",
     "Narrowing",
     "RowReader",
     "comparable",
@@ -93,6 +93,13 @@ class Narrowing(NamedTuple):
     content: bytes
     columns: tuple[str, ...]
     restored: tuple[str, ...]
+
+
+class Inputs(NamedTuple):
+    """A number of rows, and the sum of their input sizes in bytes."""
+
+    rows: int
+    size: int
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):

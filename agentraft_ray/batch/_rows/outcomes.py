@@ -8,7 +8,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NotRequired, TypedDict
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -19,7 +19,6 @@ from agentraft_ray._protocol.records import (
     HumanDecision,
     ListedCall,
     Wait,
-    abbreviated,
     describe_waits,
     waits_only_for_humans,
     with_culprit,
@@ -29,7 +28,7 @@ from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._protocol.waits import DECISION_OF
 from agentraft_ray._result import RunResult, complete, status_result_of
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._results import Cause, RowStatus, error_cause, shorten
 from agentraft_ray.batch._rows.limits import note_end, pause
 from agentraft_ray.batch._rows.reruns import list_versions
 from agentraft_ray.batch._rows.right_answers import with_reviewed
@@ -39,7 +38,6 @@ from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.listed_effects import shown_arguments
-from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
@@ -57,13 +55,11 @@ __all__ = [
     "CORRECTION_PENDING",
     "FINISHED",
     "GONE",
-    "Cause",
     "RunOutcome",
     "applied",
     "as_withdrawn",
     "decided_rows",
     "entry_with",
-    "error_cause",
     "is_unchecked_correction",
     "lost",
     "objection_cause",
@@ -80,17 +76,7 @@ GONE = "Gone"
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 CORRECTION_PENDING = "CorrectionPending"
 
-_MAX_TEXT_CHARS = 2_000
 _MAX_READS = 32
-
-
-class Cause(TypedDict):
-    """The fields of an `Entry` that explain why the row has no good result."""
-
-    cause_kind: str
-    cause: str
-    reason: str
-    culprit: NotRequired[str]
 
 
 @dataclass(frozen=True)
@@ -175,7 +161,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
                 _json(dict(effect.arguments)),
                 _json(effect.result),
                 effect.kind,
-                effect.error and _short(effect.error),
+                effect.error and shorten(effect.error),
                 effect.is_generated,
                 effect.started_at,
                 effect.seconds,
@@ -193,7 +179,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         steps=totals.steps,
         answers=totals.answers,
         score=totals.score,
-        finding=_short(totals.finding),
+        finding=shorten(totals.finding),
         edited_by=totals.edited_by,
         decided=totals.decided,
         extra=entry.earlier_extra + Amount.of(totals.extra),
@@ -283,7 +269,7 @@ def objection_cause(decision: HumanDecision) -> Cause:
     if is_unchecked_correction(decision):
         kind = CORRECTION_PENDING
         reason = f"{reason} Run the batch to apply the correct value."
-    reason = _short(f"{reason} {decision.note}".rstrip())
+    reason = shorten(f"{reason} {decision.note}".rstrip())
     return Cause(cause_kind=kind, cause=f"{kind}:{decision.name}", reason=reason)
 
 
@@ -306,7 +292,7 @@ def _result_cause(result: RunResult) -> Cause:
         calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
         reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
     kind = cause and result.error_kind
-    return Cause(cause_kind=kind, cause=cause, reason=_short(reason), culprit=culprit)
+    return Cause(cause_kind=kind, cause=cause, reason=shorten(reason), culprit=culprit)
 
 
 def _cause_of(result: RunResult) -> str:
@@ -321,24 +307,14 @@ def wait_cause(waits: Sequence[Wait]) -> Cause:
     """Return the cause of a row that waits."""
     first, *others = waits
     if first.cause and not first.children and not others:
-        reason = _short(f"Step {first.step!r} needs review: {first.message}")
+        reason = shorten(f"Step {first.step!r} needs review: {first.message}")
     else:
-        reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
+        reason = shorten(f"The run waits for {describe_waits(map(str, waits))}")
     return Cause(cause_kind=first.kind, cause=first.summary, reason=reason, culprit=first.culprit)
 
 
-def error_cause(error: AgentRaftError) -> Cause:
-    """Return the cause of a row that failed outside its run."""
-    kind = type(error).__name__
-    return Cause(cause_kind=kind, cause=kind, reason=_short(f"{kind}: {error}"))
-
-
-def _short(text: str) -> str:
-    return abbreviated(plain_text(text), _MAX_TEXT_CHARS)
-
-
 def _json(value: object) -> str:
-    return _short(json.dumps(json_value(value), ensure_ascii=False))
+    return shorten(json.dumps(json_value(value), ensure_ascii=False))
 
 
 def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry | None:

@@ -28,16 +28,14 @@ from agentraft_ray.batch._jobs.stage import JobStage
 from agentraft_ray.batch._planning.planner import check_ids
 from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._reading.input import InputRow
-from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._results import Cause, RowStatus, error_cause
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.generations import Generations
 from agentraft_ray.batch._rows.limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._rows.outcomes import (
     FINISHED,
-    Cause,
     RunOutcome,
     applied,
-    error_cause,
     lost,
     read_outcome,
     refresh,

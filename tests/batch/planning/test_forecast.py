@@ -23,7 +23,8 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.batch import CostForecast
-from agentraft_ray.batch._planning.extrapolation import Inputs, Point, extrapolate
+from agentraft_ray.batch._planning.extrapolation import Point, extrapolate
+from agentraft_ray.batch._reading.input import Inputs
 from agentraft_ray.testing.model_server import PASS, Bill, ModelServer, ProviderRequest, Reply
 from tests.batch.shop import batch_of, coordinator_of
 from tests.providers.conftest import isolated_environment  # noqa: F401 - a fixture
