@@ -223,4 +223,6 @@ def describe_objection(decision: HumanDecision) -> str:
         return f"{author} has entered another value for the output of {decision.name!r}."
     if decision.about != "label" and decision.note:
         return f"{author} has rejected the output of {decision.name!r}."
-    return f"{author} has labelled the output of {decision.name!r} as wrong."
+    # A label has no step name if the run's log had already expired.
+    step = repr(decision.name) if decision.name else "the last step"
+    return f"{author} has labelled the output of {step} as wrong."

@@ -347,3 +347,15 @@ async def test_output_that_a_human_has_corrected_before_blames_nobody(ledger: Le
     await ledger.decide("accept", "total", "7")
     assert ((await ledger.wait()).step, ledger.hints["read"]) == ("total", [None, HINT])
     assert (await ledger.decide("accept", "total", "7")).output == "7"
+
+
+async def test_run_that_may_not_wait_fails_before_a_rollback_past_an_effect(ledger: Ledger) -> None:
+    result = await ledger.run(
+        ledger.step("read", "wrong", "right"),
+        ledger.step("book", pays=True),
+        ledger.total(),
+        on_undecided="fail",
+    )
+    assert (result.status, result.error_kind, result.rollbacks) == ("failed", "OutputUndecided", 0)
+    assert "fork the run at the blamed step" in str(result.error)
+    assert (ledger.hints["read"], ledger.paid) == ([None], ["book"])

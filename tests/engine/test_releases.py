@@ -148,6 +148,7 @@ async def test_release_continues_waiting_run(
         ({}, {"send": {"vote": Vote(margin=2, max_samples=3)}}, "'send'.*vote"),
         ({}, {"steps": "plan check write send"}, "already reached"),
         ({}, {"plan": {"version": "2"}}, "'plan'.*already reached"),
+        ({}, {"letter": define_letter()}, "'write'.*another output type"),
         ({}, {"write": {"approve_before": True}}, "'write'.*already reached"),
         ({}, {"name": "parcels"}, "renamed from 'letters' to 'parcels'"),
     ],

@@ -136,3 +136,11 @@ async def test_few_rows_use_a_job_although_the_budget_does_not_cover_all_reserve
     status = await batch.run()
     assert (status.succeeded, len(world.live)) == (11, 1)
     world.check_bill(status)
+
+
+async def test_model_without_a_price_buys_no_job_under_a_budget_in_dollars(world: World) -> None:
+    step = read("anthropic:house-model")
+    coordinator = await world.coordinator(step)
+    batch = world.batch_of(coordinator, table(20), budget=Budget(usd=100.0), canary=0)
+    status = await batch.run()
+    assert (status.pause_kind, world.job_sizes) == ("budget", [])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import random
 import signal
@@ -539,3 +540,24 @@ def test_experiment_continues_after_a_kill(tmp_path: Path) -> None:
         calls = lines("die", -signal.SIGKILL) + lines("continue")
     assert ("paid" not in calls, len(calls)) == (True, 12)
     assert calls.total() <= 14  # Only the rows in progress start again.
+
+
+async def test_batch_is_not_deleted_while_its_experiment_runs() -> None:
+    desk = Desk(1)
+    batch = await desk.run(desk.version("a"))
+    started, released = asyncio.Event(), asyncio.Event()
+
+    async def sort(ctx: StepContext) -> str:
+        started.set()
+        await released.wait()
+        return team(0)
+
+    new = desk.batch(wrap(Step("sort", sort, version="b"), store=desk.store))
+    running = asyncio.create_task(new.experiment())
+    await started.wait()
+    try:
+        with pytest.raises(InvalidConfig, match="is running. Stop it first"):
+            await batch.delete()
+    finally:
+        released.set()
+    assert ((await running).rows, (await batch.status()).succeeded) == (1, 1)

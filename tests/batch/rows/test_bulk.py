@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import (
+    InMemoryCheckpointStore,
     NonRetryableError,
     Pipeline,
     RedisCheckpointStore,
@@ -21,7 +22,7 @@ from agentraft_ray import (
 from agentraft_ray._engine.forking import fork
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._log.commands import cancel_command, push
-from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from agentraft_ray.errors import BatchNotFound, InvalidConfig, PlanRejected, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.expiry import delete_finished
 
@@ -357,3 +358,74 @@ async def test_retry_accepts_a_single_step() -> None:
         batch = batch_of(coordinator, tickets(1))
         assert (await batch.run()).failed == 1
         assert (await batch.retry(pipeline=Step("count", lambda _: True))).succeeded == 1
+
+
+async def test_bulk_decision_applies_only_to_the_named_step() -> None:
+    steps = [Step(name, lambda _: "a text", after=(), needs_approval=True) for name in "ab"]
+    async with coordinator_of(*steps) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        assert await batch.accept("b") == 1
+        await batch.run()
+        [row] = await batch.rows()
+        assert [wait.step for wait in await coordinator.client.waits(row.run_id)] == ["a"]
+
+
+async def test_batch_with_a_waiting_row_is_deleted_only_after_it_is_cancelled() -> None:
+    async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        with pytest.raises(InvalidConfig, match="Cancel it before you delete it"):
+            await batch.delete()
+        assert (await batch.status()).waiting == 1
+        await batch.cancel()
+        await batch.delete()
+        with pytest.raises(BatchNotFound):
+            await batch.status()
+
+
+@pytest.mark.parametrize("filters", [{"ids": "10"}, {"status": "broken"}, {"outcome": "broken"}])
+async def test_invalid_filter_changes_no_row(filters: dict[str, Any]) -> None:
+    shop = Shop()
+    shop.failing = {"0", "1"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        with pytest.raises(InvalidConfig, match="must be"):
+            await batch.retry(**filters)
+    assert shop.count("reply") == 2
+
+
+async def test_waiting_row_whose_log_is_lost_fails_with_an_unknown_cost() -> None:
+    async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        lost, _ = await batch.rows()
+        await coordinator.client.cancel(lost.run_id)
+        await delete_finished(coordinator.client.store)
+        status = await batch.status()
+        assert (status.failed, status.waiting, status.cost.usd) == (1, 1, None)
+        assert [len(row.effects) for row in await batch.rows()] == [1, 1]
+
+
+async def test_retry_by_id_does_not_cover_an_input_that_changes_afterwards() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        await batch_of(coordinator, tickets(1, amount=5)).run()
+        assert (await AsyncBatch(coordinator.client, "tickets").retry(ids=[0])).pending == 1
+        shop.failing = set()
+        batch = batch_of(coordinator, tickets(1, amount=500))
+        await batch.run(allow="changed_input")
+        assert [row.status for row in await batch.rows()] == ["failed"]
+    assert (shop.count("reply"), shop.refunds) == (1, {"0": 1})
+
+
+async def test_other_pipeline_cannot_use_the_name_of_a_batch() -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+    async with coordinator_of(*shop.steps(), store=store) as coordinator:
+        await batch_of(coordinator, tickets(1)).run()
+    async with wrap(Pipeline(shop.steps("-v2"), "bank"), store=store) as coordinator:
+        with pytest.raises(PlanRejected, match="belong to pipeline 'shop', not 'bank'"):
+            await batch_of(coordinator, tickets(2)).run()
+    assert shop.refunds == {"0": 1}

@@ -11,6 +11,7 @@ from agentraft_ray import Step, StepContext, Vote, wrap
 from agentraft_ray.batch import AnswerCounts, AsyncBatch
 from agentraft_ray.evaluation import Audit
 from tests.batch.versions import Desk, enter_teams, team
+from tests.expiry import delete_finished
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -186,3 +187,63 @@ async def test_other_free_text_differs_and_is_not_wrong(annotation: Any, counts:
     await audit.draw(again=True)
     estimate = await audit.estimate()
     assert (estimate.wrong, estimate.unlabelled) == counts
+
+
+async def test_wrong_label_outlives_an_expired_log_until_it_is_withdrawn() -> None:
+    desk = Desk(1)
+    batch = await desk.run(coordinator := desk.version("a"))
+    await delete_finished(desk.store)
+    await (audit := Audit(coordinator, "week")).draw()
+    [row] = await batch.rows()
+    await audit.label(row.run_id, "wrong")
+    [row] = await batch.rows()
+    assert (row.status, row.output, row.cause) == ("succeeded", team(0), "LabelledWrong:")
+    assert row.reason == (
+        "A reviewer has labelled the output of the last step as wrong. Its log has expired, so it "
+        "cannot be corrected."
+    )
+    await audit.label(row.run_id, "right")
+    [row] = await batch.rows()
+    assert (row.cause, row.reason, await wrong_ids(batch)) == ("", "", [])
+
+
+@pytest.mark.parametrize(("is_labelled", "status"), [(True, "waiting"), (False, "succeeded")])
+async def test_label_on_an_expired_log_makes_the_next_output_wait(
+    is_labelled: bool, status: str
+) -> None:
+    desk = Desk(1)
+    batch = await desk.run(old := desk.version("a"))
+    await delete_finished(desk.store)
+    if is_labelled:
+        await (audit := Audit(old, "week")).draw()
+        await audit.label((await batch.rows())[0].run_id, "right")
+    await desk.batch(desk.version("b", wrong={0})).retry(stale=True)
+    assert [row.status for row in await batch.rows()] == [status]
+
+
+async def test_invalid_value_of_an_auditor_without_the_pipeline_replaces_no_result() -> None:
+    def count(ctx: StepContext) -> int:
+        return 7
+
+    async with wrap(Step("count", count), store="memory") as coordinator:
+        batch = coordinator.batch([{"n": 0}], name="b", goal="Count").aio
+        await batch.run()
+        await (audit := Audit(coordinator.client, "b")).draw()
+        [row] = await batch.rows()
+        await audit.label(row.run_id, value="seven")
+        assert [row.cause for row in await batch.rows()] == ["CorrectionPending:count"]
+        await batch.run()
+        [row] = await batch.rows()
+    assert (row.output, row.cause) == (7, "LabelledWrong:count")
+    assert "The value is invalid" in row.reason
+
+
+async def test_confirmed_value_is_dropped_when_a_later_audit_finds_it_wrong() -> None:
+    desk = Desk(1)
+    batch = await desk.run(coordinator := desk.version("a"))
+    await enter_teams(audit := Audit(coordinator, "week"))
+    [row] = await batch.rows()
+    assert row.answer == team(0)
+    await audit.draw(again=True)
+    await audit.label(row.run_id, "wrong")
+    assert ([row.answer for row in await batch.rows()], await wrong_ids(batch)) == ([None], [0])
