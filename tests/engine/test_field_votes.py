@@ -7,7 +7,7 @@ import datetime as dt
 import random
 import threading
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Annotated, Any, Literal, TypedDict
 
@@ -491,3 +491,19 @@ async def test_whitespace_around_text_is_ignored(
 ) -> None:
     async with voting(first, second, kind=kind) as coordinator:
         assert (await coordinator.run(TASK)).status == status
+
+
+async def test_merged_record_with_a_contradicting_computed_field_is_disputed() -> None:
+    @dataclass
+    class Total:
+        net: int
+        tax: int
+        fee: int
+        gross: int = field(init=False)
+
+        def __post_init__(self) -> None:
+            self.gross = self.net + self.tax + self.fee
+
+    outputs = Total(2, 1, 1), Total(1, 2, 1), Total(1, 1, 2)
+    coordinator = voting(*outputs, Total(1, 1, 1), kind=Total, margin=2)
+    assert {"net", "tax", "fee"} <= set(await disputed(coordinator))

@@ -19,6 +19,7 @@ from agentraft_ray import (
     InMemoryCheckpointStore,
     Limits,
     MockVerifier,
+    NonRetryableError,
     Pipeline,
     RetryPolicy,
     RunResult,
@@ -694,3 +695,29 @@ async def test_evicted_outputs_are_read_from_store(monkeypatch: pytest.MonkeyPat
     ).run(Task("t"))
     assert result.output == ["d", "a", "b", "c"]
     assert result.steps[0].output == ["a"]
+
+
+async def test_fork_is_not_charged_for_a_reservation_of_its_origin() -> None:
+    """The origin's parallel step is still running at the point of the fork."""
+    started = asyncio.Event()
+
+    async def slow(ctx: StepContext) -> str:
+        if not started.is_set():
+            started.set()
+            await asyncio.Event().wait()
+        return "done"
+
+    async def first(ctx: StepContext) -> bool:
+        return await started.wait()
+
+    def last(ctx: StepContext) -> str:
+        if ctx.run_id == "origin":
+            raise NonRetryableError("broken")
+        return "done"
+
+    steps = [Step("slow", slow), Step("first", first, after=()), Step("last", last)]
+    budget = Budget(tokens=250, reserve=Cost(100))
+    async with wrap(Pipeline(steps), store="memory", budget=budget) as coordinator:
+        assert (await coordinator.run(Task("Work", id="origin"))).status == "failed"
+        result = await coordinator.resume(await coordinator.fork("origin", "last"))
+    assert result.status == "succeeded"

@@ -22,6 +22,7 @@ from agentraft_ray import (
     ErrorType,
     InMemoryCheckpointStore,
     Limits,
+    OutputRejected,
     Pipeline,
     RulesVerifier,
     RunResult,
@@ -39,6 +40,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.verifier import CallableVerifier
 from tests.stores import InterceptedStore
+from tests.worker.helpers import coordinator_for, run_with_answers
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -1034,3 +1036,53 @@ def test_call_in_timed_out_thread_raises_after_event_loop_closes() -> None:
     returns.set()
     assert has_ended.wait(10.0)
     assert raised == ["AttemptOver"]
+
+
+@pytest.mark.parametrize(("faults", "output"), [(2, "a page"), (3, "unverified")])
+async def test_fault_of_the_verifier_of_a_call_is_retried_but_never_passes(
+    faults: int, output: str
+) -> None:
+    verdicts = [VerificationResult.fault("down", verifier="flaky")] * faults + [True]
+
+    async def read(ctx: StepContext) -> str:
+        verifier = CallableVerifier(lambda _: verdicts.pop(0))
+        try:
+            return await ctx.call(lambda: "a page", name="fetch", verify=verifier)
+        except CallRejected as error:
+            return "unverified" if "could not verify" in str(error) else str(error)
+
+    coordinator = coordinator_for(read, limits={"_verifier_retry_delay_s": 0.001})
+    assert (await run_with_answers(coordinator)).output == output
+    assert len(verdicts) == faults - 2
+
+
+async def test_verifier_of_a_call_can_blame_an_earlier_step() -> None:
+    def is_known(output: str) -> bool:
+        if output != "A-17":
+            raise OutputRejected("Copy the number exactly.", blame="read")
+        return True
+
+    async def look_up(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, ctx.outputs["read"], name="find", verify=is_known)
+
+    read = Step("read", lambda ctx: "a-17" if ctx.hint == "Copy the number exactly." else "a-71")
+    result = await run_with_answers(coordinator_for(read, look_up))
+    assert (result.output, result.rollbacks) == ("A-17", 1)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"default": "yes"},
+        {"timeout_s": 1.0},
+        {"options": ("yes", "no"), "default": "maybe", "timeout_s": 1.0},
+        {"options": ("yes", "")},
+    ],
+)
+async def test_invalid_question_reaches_no_human(arguments: dict[str, Any]) -> None:
+    async def confirm(ctx: StepContext) -> str:
+        return await ctx.ask("Pay?", **arguments)
+
+    result = await run_with_answers(coordinator_for(Step("confirm", confirm, max_retries=0)))
+    assert result.status == "failed"
+    assert "TypeError" in str(result.error)

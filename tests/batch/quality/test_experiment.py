@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import enum
 import random
 import signal
 import subprocess
@@ -561,3 +562,38 @@ async def test_batch_is_not_deleted_while_its_experiment_runs() -> None:
     finally:
         released.set()
     assert ((await running).rows, (await batch.status()).succeeded) == (1, 1)
+
+
+class Level(enum.Enum):
+    LOW = "low"
+    HIGH = "high"
+
+
+@dataclass
+class Ticket:
+    level: Level
+    number: int
+    owner: str | None
+
+
+@pytest.mark.parametrize(
+    ("kind", "placeholder"), [(bool, True), (int, 0), (Ticket, Ticket(Level.LOW, 0, None))]
+)
+async def test_new_effect_does_not_run_and_returns_a_placeholder(
+    kind: Any, placeholder: Any
+) -> None:
+    desk = Desk(1)
+    await desk.run(desk.version("a"))
+    received: list[object] = []
+
+    async def open_ticket() -> Any:
+        received.append("performed")
+
+    open_ticket.__annotations__["return"] = kind
+
+    async def sort(ctx: StepContext) -> str:
+        received.append(await ctx.once("open", open_ticket))
+        return team(0)
+
+    await desk.batch(wrap(Step("sort", sort, version="b"), store=desk.store)).experiment()
+    assert received == [placeholder]

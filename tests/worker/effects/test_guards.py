@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import pickle
 from typing import Any
@@ -613,3 +614,26 @@ async def test_changed_rules_apply_only_to_effects_not_yet_run() -> None:
         fork = await coordinator.resume(fork_id)
     assert resumed.output == fork.output == ["paid 10", "paused: Refunds are paused."]
     assert (shop.paid, len(fork.effects), len(fork.blocked)) == ([10], 1, 1)
+
+
+@pytest.mark.parametrize(("shadow", "paid"), [(False, []), (True, [500])])
+async def test_argument_that_a_decorator_changes_after_the_check_stops_the_effect(
+    shadow: bool, paid: list[int]
+) -> None:
+    guard, amounts = Guard(shadow=shadow), []
+
+    @guard.effect
+    async def refund(amount: int) -> str:
+        amounts.append(amount)
+        return "paid"
+
+    @functools.wraps(refund)
+    async def in_cents(amount: int) -> str:
+        return await refund(amount * 100)
+
+    async def settle(ctx: StepContext) -> str:
+        return await ctx.once("refund", in_cents, 5)
+
+    result = await run_with_answers(coordinator_for(settle))
+    assert amounts == paid
+    assert shadow or "['amount'] changed after its guard's check" in str(result.error)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime as dt
+import enum
 from dataclasses import replace
+from decimal import Decimal
 from functools import partial
 
 import pytest
@@ -294,3 +297,39 @@ async def test_child_that_moves_to_another_step_needs_an_answer(failures: int) -
     first, moved = (replace(delegating(name, *child), max_retries=0) for name in "ab")
     result = await run_and_fork(first, [Step("a", lambda ctx: "ready"), moved])
     assert (result.status, service.calls.count("on")) == ("waiting", 1)
+
+
+class Speed(enum.Enum):
+    NORMAL = "normal"
+    FAST = "fast"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_equal"),
+    [
+        (Speed.FAST, "fast", True),
+        (Speed.FAST, Speed.NORMAL, False),
+        (dt.date(2026, 5, 2), "2026-05-02", True),
+        (dt.date(2026, 5, 2), dt.date(2026, 5, 3), False),
+        (Decimal("50.00"), 50, True),
+        (Decimal("50.01"), 50, False),
+    ],
+)
+async def test_argument_identifies_an_effect_by_its_json_value(
+    first: object, second: object, is_equal: bool
+) -> None:
+    sent: list[object] = []
+
+    @Guard().effect
+    async def send(option: object) -> str:
+        sent.append(option)
+        return "sent"
+
+    async def ship(ctx: StepContext) -> str:
+        await send(first)
+        with contextlib.suppress(EffectRepeated):
+            await send(second)
+        return "shipped"
+
+    assert (await run_with_answers(coordinator_for(ship))).success
+    assert sent == ([first] if is_equal else [first, second])

@@ -160,3 +160,17 @@ async def test_status_402_is_an_outage_only_for_models(kind: Any, output: str | 
         lambda ctx: ctx.call(service, "ask", name="ask", kind=kind), max_retries=0
     )
     assert (await run_with_answers(coordinator)).output == output
+
+
+async def test_blank_answer_is_not_taken_as_the_result_of_a_confirmed_effect() -> None:
+    payments: list[int] = []
+
+    async def pay() -> str:
+        payments.append(120)
+        raise TimeoutError
+
+    async def settle(ctx: StepContext) -> str:
+        return await ctx.once("pay", pay)
+
+    result = await run_with_answers(coordinator_for(settle), "yes", " ", "T-17")
+    assert (result.output, payments) == ("T-17", [120])

@@ -26,3 +26,24 @@ async def test_fork_does_not_pay_again(forked: str, succeeds: bool) -> None:
         result = await coordinator.resume(await coordinator.fork(TASK.id, forked))
     assert (result.success, payers) == (succeeds, [child])
     assert succeeds or child in str(result.error)
+
+
+@pytest.mark.parametrize(("version", "status"), [("1", "succeeded"), ("2", "failed")])
+async def test_edited_child_does_not_pay_again(version: str, status: str) -> None:
+    payers: list[str] = []
+    versions = ["1"]
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.once("pay", lambda: payers.append(ctx.run_id))
+        return "paid"
+
+    async def settle(ctx: StepContext) -> str:
+        return await ctx.run(Step("pay", pay, version=versions[-1]))
+
+    async with coordinator_for(Step("read", lambda _: 100), settle) as coordinator:
+        await coordinator.run(TASK)
+        [child] = payers
+        await coordinator.client.store.delete_run(child)
+        versions.append(version)
+        result = await coordinator.resume(await coordinator.fork(TASK.id, "read"))
+    assert (result.status, payers) == (status, [child])
