@@ -23,7 +23,8 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, RowStatus
-from agentraft_ray.batch._exporting.row_reading import row_of
+from agentraft_ray.batch._exporting.row_reading import read_rows, row_of
+from agentraft_ray.batch._queries import select_rows
 from agentraft_ray.batch._rows.bulk import bulk_waits
 from agentraft_ray.batch._rows.outcomes import refresh
 from agentraft_ray.checkpoint._batches.counters import Amount
@@ -188,7 +189,7 @@ class BatchPages(AsyncBatch):
         table = BatchTable(self._client.logs, self.name)
         found = list[Entry]()
         async with contextlib.aclosing(
-            self._select(table, filters, among, start=start, refreshes=False)
+            select_rows(self._context, table, filters, among, start=start, refreshes=False)
         ) as chunks:
             async for entries in chunks:
                 found += entries
@@ -249,7 +250,7 @@ class BatchPages(AsyncBatch):
                 "page."
             )
         kept: list[Entry] = []
-        async for entries in self._select(table, filters, refreshes=False):
+        async for entries in select_rows(self._context, table, filters, refreshes=False):
             rest = [
                 row
                 for row in entries
@@ -288,7 +289,7 @@ class BatchPages(AsyncBatch):
             decode_output((await self._client.logs.first_record(row.run_id)).task.inputs)
         )
         if entry.status == "succeeded" and entry.output is None:
-            row.output = preview((await self._rows(table, [entry]))[0].output)
+            row.output = preview((await read_rows(self._context, table, [entry]))[0].output)
         elif entry.status == "waiting" or entry.is_undecided:
             logs = self._client.logs
             waits = partial(bulk_waits, self._client, row.run_id)

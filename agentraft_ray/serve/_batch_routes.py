@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pathlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Annotated, Literal
 
@@ -25,7 +26,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._batch import export_temporary
 from agentraft_ray.batch._planning.plan import BatchPlan
-from agentraft_ray.batch._rows.bulk import bulk_decision, bulk_waits
+from agentraft_ray.batch._rows.bulk import REVIEWABLE, BulkReview
 from agentraft_ray.batch._rows.revisions import is_held
 from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
@@ -384,12 +385,18 @@ async def _decide_rows(
     selection: RowDecision,
     key: str | None,
 ) -> RowsChanged:
+    review = BulkReview(
+        client=services.client,
+        template=Decision("", "", kind, note=selection.note, is_bulk=True),
+        is_by_cause=bool(selection.cause),
+        send=partial(_send_decision, services, principal, key),
+    )
     found: dict[int, list[WaitView]] = {}
 
     async def collect(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None:
             return "The row has not run."
-        waits = await bulk_waits(services.client, run_id, entry.cause if selection.cause else None)
+        waits = await review.find_waits(entry, run_id)
         if not waits:
             return "The row is not waiting for an approval."
         waits = [
@@ -403,18 +410,10 @@ async def _decide_rows(
     async def decide_wait(wait: WaitView) -> str | None:
         if wait.id not in covered:
             return "The wait began after the first request with this idempotency key."
-        template = Decision("", "", kind, note=selection.note, is_bulk=True)
-        command_id = key_id(principal, key, kind, wait.id)
-        try:
-            decision = bulk_decision(template, wait, selection.cause or None)
-            missing = (await deliver(services, principal, decision, command_id)).missing
-        except StoreError:
-            raise
-        except (AgentRaftError, Refusal) as error:
-            return str(error)
-        return f"Your approval was recorded, and {missing} more must approve." if missing else None
+        error = await review.decide(wait)
+        return None if error is None else str(error)
 
-    result = await _for_each(services, principal, batch, selection, ("waiting", "failed"), collect)
+    result = await _for_each(services, principal, batch, selection, REVIEWABLE, collect)
     covered = {wait.id for waits in found.values() for wait in waits}
     if request_id := key_id(principal, key, kind, selection.model_dump_json()):
         covered = await batch.first_waits(request_id, covered)
@@ -426,6 +425,19 @@ async def _decide_rows(
                 result.skipped.append(SkippedRow(position=position, reason=reasons[0]))
     result.skipped.sort(key=lambda row: row.position)
     return result
+
+
+async def _send_decision(
+    services: Services, principal: Principal, key: str | None, decision: Decision
+) -> None:
+    """Authorize and deliver one decision. Raises AgentRaftError if its wait remains."""
+    command_id = key_id(principal, key, decision.kind, decision.wait_id)
+    try:
+        missing = (await deliver(services, principal, decision, command_id)).missing
+    except Refusal as error:
+        raise AgentRaftError(str(error)) from error
+    if missing:
+        raise AgentRaftError(f"Your approval was recorded, and {missing} more must approve.")
 
 
 async def _for_each(

@@ -222,7 +222,7 @@ def test_review_runs_no_step_or_judge(
         return True
 
     if outcome == "late":
-        for module in ("_cli.continuing", "batch._batch"):
+        for module in ("_cli.continuing", "batch._running.command_executor"):
             monkeypatch.setattr(f"agentraft_ray.{module}.may_continue", before_the_decision)
     run_id = (
         agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]

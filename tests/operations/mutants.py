@@ -27,11 +27,11 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch import _batch
 from agentraft_ray.batch._exporting.export import Exporter
 from agentraft_ray.batch._planning import planner
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows import generations
+from agentraft_ray.batch._running import command_executor
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -359,7 +359,7 @@ BUGS |= {
     ),
     "rejected_plan_applied": in_batch(
         "plan",
-        (_batch, "reject", always(None)),
+        (command_executor, "reject", always(None)),
         PAID,
         call("edit_code", "prompt"),
         call("edit_input", "c", 30),

@@ -8,6 +8,7 @@ from typing import Any
 
 from agentraft_ray._protocol.records import Answers, TaskRecord
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._context import BatchContext
 from agentraft_ray.batch._exporting.included import tasks_of_rows
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._rows.outcomes import read_output
@@ -20,14 +21,12 @@ __all__ = ["read_rows", "row_of"]
 
 
 async def read_rows(
-    client: Client,
-    table: BatchTable,
-    entries: Sequence[Entry],
-    output_type: PastType,
-    *,
-    with_inputs: bool,
+    context: BatchContext, table: BatchTable, entries: Sequence[Entry], *, with_inputs: bool = False
 ) -> list[BatchRow]:
     """Return the rows of some entries. Raises RunExpired if a large output has expired."""
+    client = context.client
+    compiled = context.compiled
+    output_type = PastType(compiled.output_types[-1] if compiled else None)
     tasks = await tasks_of_rows(client.logs, table, entries) if with_inputs else {}
     results = [(entry, entry.result) for entry in entries]
     reads = [

@@ -1,14 +1,127 @@
-"""The selection of the waits of a row that a bulk decision covers."""
+"""Bulk decisions, which `AsyncBatch` and the HTTP API apply to the waits of selected rows."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
 
 from agentraft_ray._protocol.records import Wait, with_culprit
 from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._util.verdicts import COULD_NOT_RUN
+from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._rows.outcomes import refresh, refresh_rows
+from agentraft_ray.batch._rows.selection import Selection
+from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.client import Client, Decision, WaitView
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
+
+__all__ = ["REVIEWABLE", "BulkReview", "bulk_waits", "change_rows", "review_rows"]
+
+_log = logging.getLogger("agentraft_ray")
+
+REVIEWABLE: tuple[RowStatus, ...] = ("waiting", "failed")
+"""The statuses of the rows that may await a decision."""
+
+_MAX_DECISIONS = 32  # The number of concurrent approvals or cancellations.
+
+
+@dataclass(frozen=True, kw_only=True)
+class BulkReview:
+    """One decision for the waits of many rows.
+
+    Attributes:
+        client: The client that reads the waits.
+        template: The decision, without a run or a wait.
+        is_by_cause: Whether the rows were selected by their cause.
+        send: Authorizes and delivers a decision. It raises AgentRaftError if the wait remains.
+    """
+
+    client: Client
+    template: Decision
+    is_by_cause: bool
+    send: Callable[[Decision], Awaitable[object]]
+
+    async def find_waits(self, entry: Entry, run_id: str) -> list[WaitView]:
+        """Return the waits of a row that the decision covers."""
+        return await bulk_waits(self.client, run_id, entry.cause if self.is_by_cause else None)
+
+    async def decide(self, wait: WaitView) -> AgentRaftError | None:
+        """Decide one wait, or return the error for which it is skipped. Raises StoreError."""
+        if self.template.kind == "accept" and wait.cause == "rejected" and not self.is_by_cause:
+            # A note alone must not accept findings that nobody has seen.
+            return AgentRaftError(
+                "The output has not passed verification. Select it by its cause, and give a reason."
+            )
+        try:
+            await self.send(replace(self.template, run_id=wait.run_id, wait_id=wait.id))
+        except StoreError:
+            raise
+        except AgentRaftError as error:
+            return error
+        return None
+
+
+async def review_rows(
+    client: Client, selection: Selection, template: Decision, step: str | None
+) -> int:
+    """Decide the waits of the selected rows at `step` or any step, and count the decided rows."""
+    table = selection.table
+    is_by_cause = bool(selection.filters.get("cause"))
+    review = BulkReview(
+        client=client, template=template, is_by_cause=is_by_cause, send=client.decide
+    )
+    skipped = Counter[str]()
+
+    async def review_row(entry: Entry) -> bool:
+        if entry.status == "failed" and not entry.is_undecided:
+            return False
+        is_decided = False
+        for wait in await review.find_waits(entry, table.run_id(entry)):
+            if step not in (None, wait.step):
+                continue
+            error = await review.decide(wait)
+            if error is None:
+                is_decided = True
+            else:
+                skipped["already decided" if isinstance(error, WaitEnded) else wait.cause] += 1
+        return is_decided
+
+    count = await change_rows(client, selection, review_row)
+    if skipped:
+        _log.warning(
+            "Some waits were skipped (%s). See `agentraft review --batch %s`.",
+            ", ".join(f"{reason}: {waits}" for reason, waits in sorted(skipped.items())),
+            table.name,
+        )
+    return count
+
+
+async def change_rows(
+    client: Client, selection: Selection, change: Callable[[Entry], Awaitable[bool]]
+) -> int:
+    """Call `change` concurrently for the selected rows, and count those for which it is True."""
+    table = selection.table
+    slots = asyncio.Semaphore(_MAX_DECISIONS)
+
+    async def change_row(entry: Entry) -> bool:
+        try:
+            async with slots:
+                return await change(entry)
+        except StoreError:
+            raise
+        except AgentRaftError as error:  # the run has ended, expired or been decided meanwhile
+            _log.warning("Row %d of batch %s was skipped: %s", entry.position, table.name, error)
+            return False
+
+    count = 0
+    await refresh_rows(client, table)
+    async for entries in selection.chunks():
+        count += sum(await asyncio.gather(*map(change_row, entries)))
+        await refresh(client, table, await table.entries([entry.position for entry in entries]))
+    return count
 
 
 async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[WaitView]:
@@ -37,12 +150,3 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
         )
 
     return list(filter(has_cause, waits))
-
-
-def bulk_decision(template: Decision, wait: WaitView, cause: str | None) -> Decision:
-    """Return the decision for one wait. A note alone must not accept findings that nobody saw."""
-    if (template.kind, wait.cause, cause) == ("accept", "rejected", None):
-        raise AgentRaftError(
-            "The output has not passed verification. Select it by its cause, and give a reason."
-        )
-    return replace(template, run_id=wait.run_id, wait_id=wait.id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -67,6 +67,7 @@ __all__ = [
     "read_outcome",
     "read_output",
     "refresh",
+    "refresh_rows",
     "wait_cause",
 ]
 
@@ -77,6 +78,7 @@ FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 CORRECTION_PENDING = "CorrectionPending"
 
 _MAX_READS = 32
+_CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
 
 
 @dataclass(frozen=True)
@@ -329,6 +331,14 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
         log_index=max(1, entry.log_index),
         cost=entry.cost + Amount.of(Cost(usd=None)),  # The run may have spent more.
     )
+
+
+async def refresh_rows(
+    client: Client, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
+) -> None:
+    """Call `refresh` for all rows with one of `statuses`."""
+    async for entries in table.scan(statuses):
+        await refresh(client, table, entries)
 
 
 async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -> None:

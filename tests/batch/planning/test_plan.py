@@ -299,7 +299,8 @@ async def test_plan_names_skipped_files(payouts: Coordinator, tmp_path: Path) ->
 
 
 def test_blocking_batch_has_every_method() -> None:
-    assert {name for name in vars(AsyncBatch) if name[0] != "_"} <= set(vars(Batch))
+    methods = {name for name, member in vars(AsyncBatch).items() if callable(member)}
+    assert {name for name in methods if name[0] != "_"} <= set(vars(Batch))
 
 
 @pytest.mark.slow

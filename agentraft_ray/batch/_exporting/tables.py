@@ -1,0 +1,208 @@
+"""Reads the results of a batch's rows into a table, and writes that table to files."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray.batch._columns.arrow_views import rows_at
+from agentraft_ray.batch._columns.output_columns import columns_in_use
+from agentraft_ray.batch._columns.schema import ResultColumns, arrow
+from agentraft_ray.batch._context import BatchContext, read_head
+from agentraft_ray.batch._exporting.export import Exporter, check_destination, input_urls
+from agentraft_ray.batch._exporting.export_target import ExportTarget
+from agentraft_ray.batch._exporting.given_rows import (
+    entries_of_block,
+    entries_of_table,
+    selected,
+    with_columns,
+)
+from agentraft_ray.batch._exporting.included import Included
+from agentraft_ray.batch._exporting.result_table import ResultTable, TableRow
+from agentraft_ray.batch._exporting.row_reading import read_rows
+from agentraft_ray.batch._planning.renames import keyed_chunks
+from agentraft_ray.batch._reading.input import BatchInput, InputRow
+from agentraft_ray.batch._reading.layout import Layout
+from agentraft_ray.batch._rows.outcomes import refresh_rows
+from agentraft_ray.batch._rows.selection import Selection
+from agentraft_ray.checkpoint._batches.table import BatchTable
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+__all__ = [
+    "TableView",
+    "build_block_table",
+    "join_results",
+    "open_destination",
+    "read_results",
+    "read_schema",
+    "write_results",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class TableView(NamedTuple):
+    """The columns of a table of results; see `AsyncBatch.export`."""
+
+    inputs: Sequence[str] | None = None
+    steps: Sequence[str] = ()
+    explode: str | None = None
+    bookkeeping: bool = False
+    infers_types: bool = False
+
+
+async def read_results(context: BatchContext, selection: Selection, view: TableView) -> ResultTable:
+    """Return the results beside the inputs that the store holds."""
+    table = selection.table
+    head = await table.head()
+    layout = await Layout.read(table)
+    included = Included(context.client, head.settings, layout, view.inputs, view.steps)
+    version = head.version if head.collected is None else ""  # A collected row is never stale.
+    columns = ResultColumns(
+        columns_in_use(head), view.steps, version=version, bookkeeping=view.bookkeeping
+    )
+    results = ResultTable(
+        context.client.logs.cipher,
+        layout,
+        columns,
+        view.inputs,
+        view.explode,
+        infers_types=view.infers_types,
+    )
+
+    gone = 0
+    is_whole = all(value is None for value in selection.filters.values())
+    with context.show_progress("Reading the results", head.size if is_whole else None) as advance:
+        await refresh_rows(context.client, table)
+        async for chunk in selection.chunks():
+            entries = [entry for entry in chunk if not entry.is_gone]
+            parts = await read_rows(context, table, entries), await included.read(table, entries)
+            rows = [
+                TableRow(entry.place, row, cells, steps, entry.label)
+                for entry, row, (cells, steps) in zip(entries, *parts, strict=True)
+            ]
+            await runtime_threads.run(results.add, rows)
+            gone += len(chunk) - len(entries)
+            advance(len(chunk))
+    if gone:
+        message = "Batch %s: %d rows are left out, because its latest input lacks them."
+        _log.warning(message, context.name, gone)
+    included.finish()
+    results.warn_about_names()
+    return results
+
+
+async def join_results(context: BatchContext, selection: Selection, view: TableView) -> Any:
+    """Return the pandas or Arrow table that the user passed, as it is now, with the results."""
+    table = selection.table
+    head = await table.head()
+    layout = await Layout.read(table)
+    # Leave out the columns that the user has added since, which may be these results.
+    source: Any = with_columns(context.source, layout.kinds) if layout.kinds else context.source
+    included = Included(context.client, head.settings, layout, (), view.steps)
+    columns = ResultColumns(
+        columns_in_use(head, with_gone=True),
+        view.steps,
+        version=head.version,
+        bookkeeping=view.bookkeeping,
+    )
+    await refresh_rows(context.client, table)
+    found = dict[int, list[Any]]()
+    with context.show_progress("Reading the results", len(source)) as advance:
+        chunks = keyed_chunks(await context.open_input(source, head), table, head)
+        async for entries in entries_of_table(table, chunks):
+            shown = {at: it for at, it in entries.items() if await selection.matches(it)}
+            rows = await read_rows(context, table, [*shown.values()])
+            steps = [steps for _, steps in await included.read(table, [*shown.values()])]
+            found.update(zip(shown, map(columns.values, rows, steps), strict=True))
+            advance(len(entries))
+    values = [found[at] for at in sorted(found)]
+    is_selected = [at in found for at in range(len(source))]
+    included.finish()
+    columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
+    return columns.beside(selected(source, is_selected, view.inputs), values, view.explode)
+
+
+async def build_block_table(
+    context: BatchContext,
+    table: BatchTable,
+    rows: BatchInput,
+    layout: Layout,
+    placed: list[tuple[InputRow, int]],
+    *,
+    job: str,
+    bookkeeping: bool,
+) -> pa.Table:
+    """Return a block of `process` with its results. `placed` has each row with its position."""
+    head = await table.head()
+    columns = ResultColumns(
+        head.columns, version=head.version, bookkeeping=bookkeeping, is_block=True
+    )
+    entries = await entries_of_block(table, head, placed, job)
+    found = await read_rows(context, table, entries)
+    if isinstance(rows, arrow().Table):
+        kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
+        block = rows_at(rows, kept) if None in kept else rows
+        block = with_columns(block, [*filter(head.settings.reads, block.column_names)])
+        return columns.beside(block, [*map(columns.values, found)])
+    results = ResultTable(context.client.logs.cipher, layout, columns, None)
+    included = Included(context.client, head.settings, layout, None, ())
+    for (given, _), entry, row in zip(placed, entries, found, strict=True):
+        task = None if entry.is_erased else given.task or given.rejected_task
+        results.add([TableRow(results.size, row, included.cells(entry, task))])
+    return await runtime_threads.run(results.to_arrow)
+
+
+async def read_schema(context: BatchContext, table: BatchTable, *, bookkeeping: bool) -> pa.Schema:
+    """Return the schema of the result columns. See `AsyncBatch.schema`."""
+    head = await read_head(table, may_be_new=context.coordinator is not None)
+    if context.coordinator is not None:
+        context.configure(head, context.coordinator)
+    inputs = (await Layout.read(table)).kinds
+    columns = ResultColumns(columns_in_use(head), bookkeeping=bookkeeping, is_block=True)
+    return columns.arranged(inputs).schema()
+
+
+async def open_destination(
+    context: BatchContext, table: BatchTable, url: str | os.PathLike[str], *, overwrite: bool
+) -> ExportTarget:
+    """Return the target of an export, or raise InvalidConfig if it must not be written."""
+    head = await read_head(table, may_be_new=True)
+    await runtime_threads.run(check_destination, url, input_urls(context.source) + head.inputs)
+    destination = ExportTarget(table, head, url, overwrite=overwrite)
+    await destination.check()
+    return destination
+
+
+async def write_results(
+    context: BatchContext,
+    selection: Selection,
+    view: TableView,
+    url: str | os.PathLike[str],
+    destination: ExportTarget | None,
+    *,
+    escapes: bool,
+) -> int:
+    """Write the selected rows to `url`, and return their number."""
+    results = await read_results(context, selection, view)
+    head = await selection.table.head()
+    labels = [head.settings.id_column or "file"]
+    with (
+        Exporter(url, results, escapes=escapes, labels=labels) as exporter,
+        context.show_progress(
+            "Writing the table", None if view.explode else results.size
+        ) as advance,
+    ):
+        while written := await runtime_threads.run(exporter.write_next):
+            advance(written)
+        staged = await runtime_threads.run(exporter.finish)
+        if destination is not None:
+            await destination.prepare(staged)
+        await runtime_threads.run(exporter.commit)
+    return results.size

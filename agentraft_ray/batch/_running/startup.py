@@ -1,0 +1,139 @@
+"""The checks and the lease with which a process starts to run a batch."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+
+from msgspec import msgpack
+
+from agentraft_ray._engine.definitions import importable_part
+from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._worker.lending import waits_for_run
+from agentraft_ray.batch._context import BatchContext, read_head
+from agentraft_ray.batch._exporting.export import input_urls
+from agentraft_ray.batch._planning.plan import Risk, reject, unchecked_warning
+from agentraft_ray.batch._planning.planner import mixing
+from agentraft_ray.batch._quality.collecting import check_may_run
+from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
+from agentraft_ray.batch._rows.limits import publish_budget
+from agentraft_ray.batch._rows.versions import PipelineVersion, mixed_rows
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.errors import MissingExtra, StoreError
+
+__all__ = ["check_version", "driving", "find_name_risks", "note_input", "warn_if_archived"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_MAX_INPUTS = 32  # The number of input locations that a batch remembers.
+_ARCHIVE_SEARCH_S = 10.0
+# The number of driver leases that are checked to find out whether a batch is running.
+_MAX_DRIVERS = 128
+
+
+@contextlib.asynccontextmanager
+async def driving(
+    context: BatchContext,
+    table: BatchTable,
+    coordinator: CoordinatorPort,
+    version: PipelineVersion,
+    allow: frozenset[Risk],
+    on_start: Callable[[Head], None],
+) -> AsyncIterator[Head]:
+    """Store the settings, and hold a lease while the batch runs."""
+    stored = await read_head(table, may_be_new=True)
+    check_may_run(table.name, stored)
+    await coordinator.connection.check_code()
+    if not stored.salt:
+        reject(context.name, await find_name_risks(table, allow))
+        await warn_if_archived(context, stored)
+        await table.create()
+    await version.store(table)
+    async with Owner(context.client.store, context.client.lease_ttl_s, "batch-") as owner:
+        ended = await table.ended_drivers(stored)
+        is_driven = len(ended) < len(stored.drivers)
+
+        has_new_code = False
+
+        def start(head: Head) -> None:
+            nonlocal has_new_code
+            # A new version has its own message, because it makes rows stale.
+            has_new_code = head.code != version.code and version.id in head.versions
+            head.code = version.code
+            context.configure(head, coordinator)
+            head.definition = msgpack.encode(importable_part(coordinator.compiled))
+            if "mixed_versions" in allow:
+                head.mixed_version = version.id
+            others = (driver for driver in head.drivers if driver not in ended)
+            head.drivers = (*others, owner.id)[-_MAX_DRIVERS:]
+            if not is_driven:
+                head.started = (time.time(), head.ended)
+            on_start(head)
+
+        head = await table.change_head(start)
+        if has_new_code:
+            _log.warning(
+                "Batch %s: The code of its steps has changed since it last ran, and earlier "
+                "results are kept. If the change affects them, set a new version= on the step, "
+                "and retry the stale rows. If it affects only a check, such as a global "
+                "variable that the check reads, pass that value to the check with partial.",
+                context.name,
+            )
+        await publish_budget(context.client.logs, table, reconciles=not is_driven)
+        with waits_for_run(), assigned(in_evaluation, mark_of_new_work()):
+            yield head
+
+
+def check_version(context: BatchContext, head: Head, allow: frozenset[Risk]) -> PipelineVersion:
+    """Return the version for blocks of rows, which have no plan. Raises PlanRejected."""
+    check_may_run(context.name, head)
+    version = PipelineVersion.of(context.require_coordinator().compiled)
+    if "mixed_versions" not in allow:
+        reject(context.name, mixing(head, version.id))
+    unchecked = head.stale(version.id) - mixed_rows(head, version.id)
+    if unchecked and not context.has_warned_about_checks:
+        context.has_warned_about_checks = True
+        open_rows = None if head.counts["running"] or head.counts["waiting"] else 0
+        _log.warning("Batch %s: %s", context.name, unchecked_warning(unchecked, open_rows))
+    return version
+
+
+async def find_name_risks(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
+    """Return the reason to stop if a new batch would take the name of an expired batch."""
+    await table.check_retired()
+    if "expired_name" in allow or not await table.has_expired():
+        return {}
+    return {
+        "expired_name": "An earlier batch with this name has expired, so its rows would run "
+        "again, including their effects. Run only the new rows under another name"
+    }
+
+
+async def warn_if_archived(context: BatchContext, head: Head) -> None:
+    """Warn once if the batch is new, and the archive has an earlier batch with its name."""
+    pages = context.client.store.pages
+    if head.salt or pages is None or context.has_searched_archive:
+        return
+    context.has_searched_archive = True
+    # New rows can start without the archive.
+    with contextlib.suppress(StoreError, MissingExtra, TimeoutError):
+        async with asyncio.timeout(_ARCHIVE_SEARCH_S):
+            is_archived = await pages.has_unknown_runs(context.name)
+        if is_archived:
+            _log.warning(
+                "Batch %s: The store has no such batch, but its archive has finished rows of "
+                "one. Every row runs and is paid for again, including its effects. To keep the "
+                "earlier results, stop now, and check the store's address or restore its "
+                "backup.",
+                context.name,
+            )
+
+
+def note_input(head: Head, source: object) -> None:
+    """Remember the locations of an input, so that no export replaces it."""
+    head.inputs = tuple(dict.fromkeys(input_urls(source) + head.inputs))[:_MAX_INPUTS]

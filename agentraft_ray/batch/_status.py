@@ -1,0 +1,105 @@
+"""Derives a batch's status from its counters."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace as replace_field
+
+from agentraft_ray.batch._results import BatchState, BatchStatus, jobs_of
+from agentraft_ray.batch._rows.outcomes import FINISHED, decided_rows, refresh_rows
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head
+from agentraft_ray.client import Client
+from agentraft_ray.client._held import HeldDecisions
+
+__all__ = ["build_status", "read_status"]
+
+_UNREAD = (
+    "The input was not read to its end, and the batch has only {:,} rows. "
+    "Run it again with the same input and options, or with all rows and without partial_input."
+)
+_UNCOLLECTED = "Runs remain to be copied. If the collection has stopped, repeat it."
+
+
+async def read_status(client: Client, table: BatchTable, *, refreshes: bool = False) -> BatchStatus:
+    """Return the status. With `refreshes`, first check the runs of the unsuccessful rows."""
+    if refreshes:
+        await refresh_rows(client, table)
+    head = await table.head()
+    is_driven = await table.is_driven(head)
+    if not is_driven and not head.is_finished:
+        head = await table.head()  # The driver may have finished since the first read.
+    status = build_status(table.name, head, is_driven=is_driven)
+    if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
+        pending = await HeldDecisions(client.logs).read()
+        run_ids = [decision.run_id for decision in pending.values()]
+        status = replace_field(status, decided=len(await decided_rows(client, table, run_ids)))
+    if status.state == "interrupted" and (head.collected or not head.is_read):
+        reason = _UNCOLLECTED if head.collected else _UNREAD.format(head.size)
+        return replace_field(status, reason=reason, redacted_reason=reason)
+    return status
+
+
+def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
+    """Return the status that a head describes. `is_driven` is True if a process runs the batch."""
+    counts = head.counts
+    if head.is_read:
+        total = head.size
+    elif head.expected is None:
+        total = None
+    else:
+        total = max(head.size, head.expected)
+    pending = counts["pending"] + (total or head.size) - head.size
+    state: BatchState = "waiting" if counts["waiting"] else "finished"
+    has_work = pending or counts["running"] or not head.is_read
+    if head.pause is not None and (has_work or counts["waiting"]):
+        state = "paused"
+    elif has_work:
+        state = "running" if is_driven else "interrupted"
+    started_at, ended_before = head.started
+    elapsed_s = (time.time() if state == "running" else head.updated_at) - started_at
+    rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
+    pause_kind = head.pause[0] if head.pause is not None and state == "paused" else None
+    pace = head.pace if state == "running" else None
+    concurrency, bottleneck, shortage = pace or (None, None, "")
+    if state == "running" and head.jobs and not counts["running"]:
+        bottleneck = "provider_jobs"
+    return BatchStatus(
+        name=name,
+        pipeline=head.pipeline,
+        fingerprint=head.fingerprint.hex(),
+        pipeline_version=head.version,
+        state=state,
+        pause_kind=pause_kind,
+        reason=head.pause_reason() if pause_kind else shortage,
+        redacted_reason=head.pause_reason(is_redacted=True) if pause_kind else shortage,
+        warnings=head.warnings,
+        collection=head.describe_collection(),
+        jobs=jobs_of(head),
+        total=total,
+        done=sum(counts[status] for status in FINISHED),
+        pending=pending,
+        running=counts["running"],
+        waiting=counts["waiting"],
+        succeeded=counts["succeeded"],
+        failed=counts["failed"],
+        cancelled=counts["cancelled"],
+        outcomes=head.outcomes.copy(),
+        blocked_actions=head.blocked_actions,
+        blocked_rows=head.blocked_rows,
+        input_changed=head.changed,
+        stale=head.stale_in_input,
+        gone_failed=max(0, head.gone_failed),
+        outdated=head.outdated,
+        erased=head.erased,
+        cost=head.cost.cost().view(),
+        budget_tokens=head.settings.budget_tokens,
+        budget_usd=head.settings.budget_usd,
+        rows_per_s=rate,
+        concurrency=concurrency,
+        bottleneck=bottleneck,
+        eta_s=(pending + counts["running"]) / rate
+        if state == "running" and rate and total is not None and not head.jobs
+        else None,
+        created_at=head.created_at,
+        updated_at=head.updated_at,
+    )
