@@ -162,7 +162,7 @@ class BatchPages(AsyncBatch):
     async def course_page(self) -> CoursePage:
         """Return the outcomes, duration and cost of the rows, in the order in which they ended."""
         head = await BatchTable(self._client.logs, self.name).head()
-        return CoursePage(periods=[_period_view(it) for it in head.course.periods if any(it.rows)])
+        return CoursePage(periods=[_period_view(it) for it in head.history.periods if any(it.rows)])
 
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""

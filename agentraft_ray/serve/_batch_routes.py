@@ -308,7 +308,8 @@ async def retry_batch_rows(
         return None
 
     among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
-    among += ("succeeded",) if is_named or selection.stale else ()
+    if is_named or selection.stale:
+        among += ("succeeded",)
     result = await _for_each(services, principal, batch, selection, among, collect)
     plans: list[BatchPlan] = []
     if selection.dry_run:

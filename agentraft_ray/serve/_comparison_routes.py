@@ -134,9 +134,10 @@ async def _pair(
     services: Serving,
     principal: Reader,
 ) -> _Pair:
-    for batch in (name, new) if principal.pipelines else ():
-        status = await AsyncBatch(services.client, batch).status(refresh=False)
-        check_pipeline_access(principal, status.pipeline)
+    if principal.pipelines:
+        for batch in (name, new):
+            status = await AsyncBatch(services.client, batch).status(refresh=False)
+            check_pipeline_access(principal, status.pipeline)
     return _Pair(BatchPages(services.client, name), ComparisonAudit(services.client, name, new))
 
 

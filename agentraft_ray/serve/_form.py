@@ -134,7 +134,7 @@ class _Fields:
                 self.of(item, (*path, at), shape, raws.get(at)) for at, item in enumerate(items)
             )
             new = self._agreed(shape.blank(), (*path, len(items)), shape, None)
-            return FormField(name, label, "list", "", parts, new)
+            return FormField(name=name, label=label, kind="list", text="", parts=parts, blank=new)
         if (kind := shape.of(value).kind) in ("record", "list"):
             kind = "fixed"
         return FormField(name, label, kind, text_of(value), options=tuple(map(str, shape.options)))

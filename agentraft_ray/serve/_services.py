@@ -106,14 +106,14 @@ class Services:
         root = [run_id, *await self.client.ancestors(run_id)][-1]
         logs = self.client.logs
         compiled = await self.pipeline_of(root)
-        held = [
+        pending = [
             one.command for one in (await HeldDecisions(logs).read()).values() if one.run_id == root
         ]
         if compiled:
             state = await logs.fold(root)
             if refusal := find_refusal(state, compiled.plan, is_requested=False):
                 return f"This server cannot continue the run: {refusal.changed}. {refusal.remedy}"
-            if await may_continue(logs, compiled, root, held):
+            if await may_continue(logs, compiled, root, pending):
                 return ""
         return await self.client.next_step(run_id)
 
@@ -133,20 +133,20 @@ class Services:
                     work, every_s=_DECISIONS_POLL_S, retry_on=AgentRaftError, name="apply decisions"
                 )
             )
-            for work in (self._send_held, self._continue)
+            for work in (self._send_pending, self._continue)
         ]
         try:
             yield
             with suppress(AgentRaftError, TimeoutError):  # The decisions remain stored.
                 async with asyncio.timeout(self.settings.undo_s + _SHUTDOWN_S):
-                    await self._send_held(waits=True)
+                    await self._send_pending(waits=True)
                     await self._continue()
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def _send_held(self, *, waits: bool = False) -> None:
+    async def _send_pending(self, *, waits: bool = False) -> None:
         async with self._sending:
             for run_id in await send_held(self.client.logs, waits=waits):
                 await self.notify(run_id)

@@ -27,7 +27,7 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray.batch._planning.plan_file import Spool
+from agentraft_ray.batch._planning.plan_file import PlanFile
 from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client, Decision
@@ -185,9 +185,9 @@ async def deployments(world: World) -> str:
     logs = world.client.logs
 
     await world.store.put_document("breakers:MARKER_document", b"MARKER_breaker")
-    with closing(Spool(logs)) as spool:  # Its own file has no name.
-        spool.add_row(InputRow("MARKER_spool", "key", b"", None), None, starts=True)
-        (world.directory / "spool").write_bytes(spool._db.serialize())
+    with closing(PlanFile(logs)) as file:  # Its own file has no name.
+        file.add_row(InputRow("MARKER_spool", "key", b"", None), None, starts=True)
+        (world.directory / "spool").write_bytes(file._db.serialize())
     return "document breaker spool"
 
 

@@ -41,6 +41,8 @@ STORED = (
     *(Sample, AuditRow, ErrorBound, FileIndex, FileEntry, ErasureScope, _Cursor),
     *(PageContent, DifferenceDraw),
 )
+# The saved layouts list a renamed class under its first name. The stored data has no class names.
+_FIRST_NAMES = {"History": "Course", "PassRateDrop": "Fall"}
 
 
 def layouts() -> dict[str, list[str]]:
@@ -49,7 +51,8 @@ def layouts() -> dict[str, list[str]]:
     for kind in _classes(inspect.multi_type_info(STORED), set()):
         is_array = isinstance(kind, inspect.NamedTupleType) or getattr(kind, "array_like", False)
         tag = getattr(kind, "tag", None)
-        name = kind.cls.__name__ + ("" if tag is None else f" {tag}")
+        name = _FIRST_NAMES.get(kind.cls.__name__, kind.cls.__name__)
+        name += "" if tag is None else f" {tag}"
         assert name not in found
         found[name] = [
             (f"{position}:" if is_array else "") + field.encode_name + _default(kind.cls, field)

@@ -96,7 +96,8 @@ class ColumnType:
     def __str__(self) -> str:
         parts = {key: str(part) for key, part in self.parts.items()}
         rest = [json.dumps(parts)] if self.name == "record" else parts.values()
-        return ":".join([*(["computed"] if self.is_computed else []), self.name, *rest])
+        text = ":".join([self.name, *rest])
+        return f"computed:{text}" if self.is_computed else text
 
     @property
     def shown(self) -> dict[str, ColumnType]:

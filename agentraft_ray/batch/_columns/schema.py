@@ -266,8 +266,9 @@ class ResultColumns:
                 record.parts[name] = functools.reduce(ColumnType.merged, seen, kind.observed(None))
                 inferred.append(name)
         rows = ResultRows(record, inferred, explode)
-        for values in examples() if examples and inferred else ():
-            rows.nested(values)  # This sizes the decimals of the new types.
+        if examples and inferred:
+            for values in examples():
+                rows.nested(values)  # This sizes the decimals of the new types.
         return rows
 
     def beside(

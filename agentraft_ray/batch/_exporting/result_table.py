@@ -49,6 +49,13 @@ class TableRow(NamedTuple):
     label: bytes | None = None
 
 
+class _EncodedRow(NamedTuple):
+    rank: int
+    cells: bytes
+    results: bytes
+    label: bytes | None
+
+
 class ResultTable:
     """A table that sorts its rows by rank, in a database that moves to disk beyond 2 MB.
 
@@ -94,12 +101,12 @@ class ResultTable:
             data = self._cipher.encrypt_blob("spool", b"", msgpack.encode(parts))
             self._db.execute("INSERT INTO rows VALUES (?, ?)", (rank, data))
 
-    def _chunks(self) -> Iterator[list[list[Any]]]:
-        """Yield chunks of rows, each with its encoded cells, results and label, and its rank."""
+    def _chunks(self) -> Iterator[list[_EncodedRow]]:
+        """Yield the rows in chunks, in the order of their ranks."""
         cursor = self._db.execute("SELECT rank, data FROM rows ORDER BY rank, rowid")
         while chunk := cursor.fetchmany(CHUNK_ROWS):
             yield [
-                [*msgpack.decode(self._cipher.decrypt_blob("spool", b"", data)), rank]
+                _EncodedRow(rank, *msgpack.decode(self._cipher.decrypt_blob("spool", b"", data)))
                 for rank, data in chunk
             ]
 
@@ -113,7 +120,7 @@ class ResultTable:
         """The other columns."""
 
         def examples() -> Iterator[list[Any]]:
-            return (decode_output(row[1]) for chunk in self._chunks() for row in chunk)
+            return (decode_output(row.results) for chunk in self._chunks() for row in chunk)
 
         return self._results.arranged(
             self._inputs, self._explode, examples if self._infers_types else None
@@ -127,14 +134,16 @@ class ResultTable:
         """Yield the nested rows in chunks."""
         for chunk in self._chunks():
             rows: list[Record] = []
-            for cells, results, *_ in chunk:
-                inputs = self._inputs | decode_output(cells)
-                rows += (inputs | row for row in self.form.nested(decode_output(results)))
+            for encoded in chunk:
+                inputs = self._inputs | decode_output(encoded.cells)
+                rows += (inputs | row for row in self.form.nested(decode_output(encoded.results)))
             yield rows
 
     def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
-        for chunk in self._chunks() if names else ():
-            rows = [decode_output(cells) for cells, *_ in chunk]
+        if not names:
+            return
+        for chunk in self._chunks():
+            rows = [decode_output(row.cells) for row in chunk]
             yield from ((name, [row.get(name) for row in rows]) for name in names)
 
     def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
@@ -221,10 +230,10 @@ class ResultTable:
                     frame[name] = frame[name].astype(layout.dtypes[name])
         frame.index = pd.Index(
             [
-                rank if label is None else decode_output(label)
+                row.rank if row.label is None else decode_output(row.label)
                 for chunk in self._chunks()
-                for _, results, label, rank in chunk
-                for _ in self.form.nested(decode_output(results))
+                for row in chunk
+                for _ in self.form.nested(decode_output(row.results))
             ]
         )
         if frame.index.nlevels != len(layout.index):

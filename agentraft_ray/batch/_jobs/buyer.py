@@ -109,7 +109,13 @@ class Buyer:
             text, cost = booked_reply(config, reply, self._prices, in_job=False)
             request = self.request
             bought = PrepaidReply(
-                request.step, request.sample, order.digest, "", text, cost, request.source
+                step=request.step,
+                sample=request.sample,
+                digest=order.digest,
+                job="",
+                text=text,
+                cost=cost,
+                source=request.source,
             )
             await self._ledger.deliver_live(order.position, bought)
 

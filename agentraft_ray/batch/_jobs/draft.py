@@ -158,14 +158,14 @@ class JobDraft:
         config = request.config
         orders = self._orders[numbers.start : numbers.stop]
         job = StoredJob(
-            config.provider,
-            config.model,
-            stored_url(config),
-            request.source,
-            len(orders),
-            time.time(),
-            sum((order.quote for order in orders), NOTHING),
-            own_price(config.provider, [config.model], self._prices),
+            provider=config.provider,
+            model=config.model,
+            url=stored_url(config),
+            source=request.source,
+            size=len(orders),
+            created_at=time.time(),
+            reserved=sum((order.quote for order in orders), NOTHING),
+            price=own_price(config.provider, [config.model], self._prices),
         )
         replies = {
             order.position: PrepaidReply(

@@ -116,13 +116,13 @@ class PurchaseRound:
         self._ordered += len(quoted)
         self._live += len(row.needs) - len(quoted)
         for need, quote in quoted:
-            held = Amount.of(Cost(quote.in_job.tokens, quote.in_job.usd_at_least))
-            order = Order(row.entry.position, need.digest, held)
+            amount = Amount.of(Cost(quote.in_job.tokens, quote.in_job.usd_at_least))
+            order = Order(row.entry.position, need.digest, amount)
             self._has_submitted |= await need.buyer.buy(order, need.prompt, quote.body)
         return True
 
     def _is_allowed(self, quote: JobQuote) -> bool:
-        """Return False if only a live request can be held to the budgets."""
+        """Return False if only a live request can be kept within the budgets."""
         if self._limits.usd is not None and quote.in_job.usd is None:
             warn_once("Requests stay live, because the price of a job is unknown. Set prices=.")
             return False

@@ -22,7 +22,7 @@ from agentraft_ray.batch._reading.input import InputRow, is_content_id
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["BlockComparison", "Turnover", "spread_rows"]
+__all__ = ["BlockComparison", "ChangeCounter", "spread_rows"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -114,7 +114,7 @@ class _Sample:
         ]
 
 
-class Turnover:
+class ChangeCounter:
     """The count of the finished rows that an input changes, or replaces by new rows.
 
     Args:
@@ -219,7 +219,7 @@ class BlockComparison:
         self._known = known
         self._job = job
         self._dropped = DroppedColumns(logs, table, settings)
-        self._turnover = Turnover(logs, table, settings, known)
+        self._changes = ChangeCounter(logs, table, settings, known)
         self._reported: set[str] = set()
         self._lock = asyncio.Lock()
 
@@ -239,9 +239,9 @@ class BlockComparison:
                 async with self._lock:
                     for entry in entries:
                         if not self._is_duplicate(entry, by_key[entry.key]):
-                            self._turnover.add(entry, by_key[entry.key])
+                            self._changes.add(entry, by_key[entry.key])
                     new_rows = [row for row in rows if row.key not in positions]
-                    reject(self._table.name, await self._turnover.block_stops(new_rows))
+                    reject(self._table.name, await self._changes.block_stops(new_rows))
             self._report(narrowed.values())
             yield [*by_key.values()]
 

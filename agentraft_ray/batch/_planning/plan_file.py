@@ -14,7 +14,7 @@ from agentraft_ray.batch._reading.input import InputRow, Inputs
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["Rename", "RowEdit", "Settled", "Spool"]
+__all__ = ["PlanFile", "Rename", "RowEdit", "Settled"]
 
 _decode_row = msgpack.Decoder(InputRow).decode
 
@@ -45,7 +45,7 @@ class Settled(NamedTuple):
     has_log: bool
 
 
-class Spool:
+class PlanFile:
     """A database that moves to disk when it exceeds 2 MB. Rows are encrypted like the logs."""
 
     def __init__(self, logs: RunLogs) -> None:

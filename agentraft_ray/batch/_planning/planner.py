@@ -24,10 +24,10 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._jobs.steps import describe_jobs
 from agentraft_ray.batch._planning.forecast import CostForecast, Forecaster
-from agentraft_ray.batch._planning.mass_changes import Turnover, spread_rows
+from agentraft_ray.batch._planning.mass_changes import ChangeCounter, spread_rows
 from agentraft_ray.batch._planning.missing_rows import MissingRows
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk, reject
-from agentraft_ray.batch._planning.plan_file import RowEdit, Spool
+from agentraft_ray.batch._planning.plan_file import PlanFile, RowEdit
 from agentraft_ray.batch._planning.renames import keyed_chunks, rename_rows
 from agentraft_ray.batch._planning.row_checksum import RowChecksum
 from agentraft_ray.batch._planning.row_costs import task_size
@@ -71,7 +71,7 @@ _MAX_LISTED_IDS = 10
 _MAX_READS = 32
 # The inputs of starting rows that are copied, so that a few new rows need no second reading.
 _MAX_COPIED_BYTES = 4 * 1024 * 1024
-_ORDINARY_TURNOVER = 10  # This many deleted and new ids suggest no change of the ids.
+_ORDINARY_NEW_IDS = 10  # This many deleted and new ids suggest no change of the ids.
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
@@ -117,8 +117,8 @@ class Planner:
         self._table = table
         self._head = head
         self._request = request
-        self._spool = Spool(logs)
-        self._settled = SettledRows(table, head.size, self._spool, self._restarting_among)
+        self._file = PlanFile(logs)
+        self._settled = SettledRows(table, head.size, self._file, self._restarting_among)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
         self._held_ids: list[str] = []
@@ -141,7 +141,7 @@ class Planner:
         self._is_unchanged = False
         self._queued_rows: list[Entry] = []  # The rows of one chunk that are not counted yet.
         self._expired: set[int] = set()
-        self._turnover = Turnover(logs, table, request.settings, head.size)
+        self._changes = ChangeCounter(logs, table, request.settings, head.size)
         self._forecaster = Forecaster(logs, table, request.version)
         self._store_forecaster = StoreForecaster(logs, table, head, request.version)
         self._removed_columns: set[str] = set()
@@ -157,7 +157,7 @@ class Planner:
         return f"{self._keys:x}"
 
     def close(self) -> None:
-        self._spool.close()
+        self._file.close()
 
     def stream(self, reader: RowReader) -> None:
         """Use the input of a batch without rows, which needs no comparison."""
@@ -178,7 +178,7 @@ class Planner:
         self._is_unchanged = await self._has_rows_of(reader)
         if not self._is_unchanged:
             with self._counting("Reading the input", reader.total) as advance:
-                await self._spool_rows(reader, advance, is_reference=is_reference)
+                await self._store_rows(reader, advance, is_reference=is_reference)
             with self._counting("Hashing the input again", None, "bytes") as advance:
                 await self._note_digest(reader, advance)
             if self._head.size and self._has_input and not self._allows("partial_input"):
@@ -199,10 +199,10 @@ class Planner:
         )
         if not (self._has_input and any(map(dropped.may_apply_to, entries))):
             return
-        pairs = [(entry, row) for entry in entries if (row := self._spool.row_at(entry.position))]
+        pairs = [(entry, row) for entry in entries if (row := self._file.row_at(entry.position))]
         for position, narrowed in (await dropped.narrowed(pairs)).items():
             assert narrowed.narrowing is not None
-            self._spool.replace_row(position, narrowed)
+            self._file.replace_row(position, narrowed)
             self._dropped_columns.update(narrowed.narrowing.columns)
 
     async def _has_rows_of(self, reader: RowReader) -> bool:
@@ -239,7 +239,7 @@ class Planner:
             known = self._digest, bytes(self._checksum)
             await self._table.change_head(lambda head: setattr(head, "known_input", known))
 
-    async def _spool_rows(
+    async def _store_rows(
         self, reader: RowReader, advance: Callable[[int], None], *, is_reference: bool
     ) -> None:
         adds = self._request.selection is None and not is_reference
@@ -276,14 +276,14 @@ class Planner:
         return await self._expired_among(entries)
 
     async def _add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
-        """Spool a row, with its task only if no log and no second reading can supply that."""
+        """Store a row, with its task only if no log and no second reading can supply that."""
         settled = None if position is None else await self._settled.find(row, position)
         is_deferred = False
         if settled is not None and settled.has_log:
             row = replace(row, task=None)
         elif position is None or settled is not None:
             is_deferred = self._defers(row)
-        self._spool.add_row(row, position, starts=starts, is_deferred=is_deferred)
+        self._file.add_row(row, position, starts=starts, is_deferred=is_deferred)
 
     def _defers(self, row: InputRow) -> bool:
         # A second reading would hash a row's files again, and their task is small.
@@ -328,9 +328,9 @@ class Planner:
                     await self._count_queued_rows()
                     advance(len(entries))
         await self._classify_unread()
-        stops = await self._turnover_stops() | self._stops()
+        stops = await self._find_change_stops() | self._stops()
         # A sample is the time to learn that the other rows will not fit.
-        store = await self._store_forecast(self._spool.unstarted("task_size"))
+        store = await self._store_forecast(self._file.unstarted("task_size"))
         if self._request.sample:
             self._draw_sample()
         return BatchPlan(
@@ -364,7 +364,7 @@ class Planner:
         selection = self._request.selection
         has_effects = self._head.has_effects
         for position in self._unread.positions():
-            is_in_input = self._has_input and self._spool.row_at(position) is not None
+            is_in_input = self._has_input and self._file.row_at(position) is not None
             is_needed = is_in_input if selection is None else selection.may_select_sealed(position)
             if is_needed:
                 await self._unread.require(position)
@@ -410,7 +410,7 @@ class Planner:
         return await self._store_forecaster.forecast(new, again, steps)
 
     async def _forecast(self) -> CostForecast | None:
-        inputs = self._spool.unstarted()
+        inputs = self._file.unstarted()
         request = self._request
         if not inputs.rows or request.compiled is None:
             return None
@@ -428,31 +428,32 @@ class Planner:
         head = self._head
         size = self._request.sample
         is_interrupted = head.sample_size == size and head.has_work
-        self.sample_end = head.sample_end if is_interrupted else self._spool.unstarted_key(size)
-        self._counts["unsampled"] = self._spool.omit_after(self.sample_end)
+        self.sample_end = head.sample_end if is_interrupted else self._file.unstarted_key(size)
+        self._counts["unsampled"] = self._file.omit_after(self.sample_end)
 
-    async def _turnover_stops(self) -> dict[Risk, str]:
+    async def _find_change_stops(self) -> dict[Risk, str]:
         if self._allows("changed_input"):
             return {}
-        return await self._turnover.plan_stops(
+        return await self._changes.plan_stops(
             self._risks["added"], self._starting(), is_partial=self._allows("partial_input")
         )
 
     async def _find_renames(self) -> None:
         """Match each content that exactly one missing path and one new path have."""
-        spool = self._spool
+        file = self._file
         async for entries in self._table.scan(skips_missing=True):
             for entry in entries:
-                row = spool.row_at(entry.position)
+                row = file.row_at(entry.position)
                 content = (entry.correction or entry).content
                 if row is None and entry.position < self._head.size:
-                    spool.add_missing(entry.position, content)
+                    file.add_missing(entry.position, content)
                 elif row is not None and row.content != content:
-                    spool.add_arrival(entry.position, row.content)
-        # A path that a partial input lacks may still exist.
-        for missing in () if self._allows("partial_input") else spool.missing_once():
+                    file.add_arrival(entry.position, row.content)
+        if self._allows("partial_input"):  # A path that it lacks may still exist.
+            return
+        for missing in file.missing_once():
             for entry in await self._table.entries([*missing]):
-                if rename := spool.rename(entry, missing[entry.position]):
+                if rename := file.rename(entry, missing[entry.position]):
                     adds = self._request.selection is None
                     self._counts.update(new=-1, renamed=1, ignored=-(not adds))
                     self._risks.update(unknown=-1, added=-adds)
@@ -477,7 +478,7 @@ class Planner:
 
     async def _classify(self, old: Entry, *, is_selected: bool) -> None:
         selection = self._request.selection
-        row = self._spool.row_at(old.position) if self._has_input or self._has_reference else None
+        row = self._file.row_at(old.position) if self._has_input or self._has_reference else None
         if old.is_erased:
             self._counts["erased"] += 1
             if old.is_blank:
@@ -489,14 +490,14 @@ class Planner:
         is_selected = is_selected or (selection is not None and await selection.matches(seen))
         new = self._queued(seen, is_selected=is_selected)
         if new != old:
-            self._spool.add_edit(RowEdit(old.position, old.status, old.generation, is_selected))
+            self._file.add_edit(RowEdit(old.position, old.status, old.generation, is_selected))
             self._edited_pages.add(old.position // PAGE_ROWS)
         is_missing = self._has_input and row is None
         is_startable = not new.has_run and (
             new.status == "pending" or (new.status == "failed" and bool(row and not row.cause))
         )
         if self._has_input and row and not new.log_index and (is_selected or selection is None):
-            self._spool.start(old.position, old.key if is_startable else None)
+            self._file.start(old.position, old.key if is_startable else None)
             self._risks["starting"] += is_startable
         kind = self._kind(seen, is_missing=is_missing, is_startable=is_startable)
         self._counts[kind] += 1
@@ -510,7 +511,7 @@ class Planner:
         self._counts["withdrawn"] += new.left_as not in (None, "failed") and not old.is_gone
         self._count_risks(old, new, row)
         if self._has_input:
-            self._turnover.add(old, row)
+            self._changes.add(old, row)
             await self._count_losses(old, row)
         elif self._has_reference and not self._unreadable:
             self._counts["ignored"] += self._differs_from_reference(old, row)
@@ -574,7 +575,7 @@ class Planner:
         content = (old.correction or old).content
         if row is not None and row.content == content:
             return
-        has_moved = self._spool.has_arrival(content)
+        has_moved = self._file.has_arrival(content)
         self._risks["moved_effects"] += has_moved and old.has_effects
         is_leaving = row is None and not old.is_gone and not self._allows("partial_input")
         has_no_id = self._head.settings.id_column is None and is_content_id(old.id)
@@ -593,9 +594,9 @@ class Planner:
         if not entry.has_run:
             return False
         run_id = self._table.run_id(entry)
-        # A decision moves from the held decisions to an inbox, so read them in this order.
-        held = await HeldDecisions(self._logs).read()
-        if any(one.run_id.startswith(self._table.run_id(entry, 0)) for one in held.values()):
+        # A decision moves from the pending decisions to an inbox, so read them in this order.
+        pending = await HeldDecisions(self._logs).read()
+        if any(one.run_id.startswith(self._table.run_id(entry, 0)) for one in pending.values()):
             return True
         try:
             state = await self._logs.fold(run_id)
@@ -664,7 +665,7 @@ class Planner:
         suspects = min(self._risks["added"], self._risks["lost_effects"])
         if self._head.settings.id_column is None:
             return suspects > 0
-        return suspects > _ORDINARY_TURNOVER and not self._allows("partial_input")
+        return suspects > _ORDINARY_NEW_IDS and not self._allows("partial_input")
 
     def _stops(self) -> dict[Risk, str]:
         head = self._head
@@ -716,11 +717,11 @@ class Planner:
 
     async def apply(self) -> None:
         """Record the renames and changed inputs, and queue the rows that run again."""
-        for renames in self._spool.renames():
+        for renames in self._file.renames():
             await self._table.sealer.keep_up()
             await self._table.transact(partial(rename_rows, renames))
-        for edits in self._spool.edits():
-            rows = [self._spool.row_at(edit.position) for edit in edits]
+        for edits in self._file.edits():
+            rows = [self._file.row_at(edit.position) for edit in edits]
             positions = [edit.position for edit in edits]
             corrected = []
             leaving = []
@@ -771,17 +772,17 @@ class Planner:
 
     async def _starting(self) -> AsyncIterator[list[InputRow]]:
         """Yield the planned rows with their tasks, or raise InvalidConfig if any has changed."""
-        for rows in self._spool.starting():
+        for rows in self._file.starting():
             yield rows
             await asyncio.sleep(0)  # An in-memory store never yields.
-        missing = self._spool.count_deferred()
+        missing = self._file.count_deferred()
         if not missing or self._reopen is None:
             return
         async for rows in keyed_chunks(await self._reopen(), self._table, self._head):
             found = [
                 replace(planned, task=row.task)
                 for row in rows
-                if (planned := self._spool.deferred(row.key))
+                if (planned := self._file.deferred(row.key))
                 and (planned.content, planned.cause) == (row.content, row.cause)
             ]
             if found:

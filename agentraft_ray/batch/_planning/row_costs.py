@@ -78,12 +78,12 @@ class RowCosts:
         paid = cost.usd_at_least
         prepaid = 0.0 if cost.prepaid is None else cost.prepaid.usd_at_least
         return RowCost(
-            input_size(state.task),
-            cost.tokens,
-            paid - prepaid + prepaid / JOB_PRICE_SHARE,
-            paid,
-            find_live_requests(state, records, self._requests),
-            cost.usd is not None,
+            size=input_size(state.task),
+            tokens=cost.tokens,
+            usd=paid - prepaid + prepaid / JOB_PRICE_SHARE,
+            paid_usd=paid,
+            live_requests=find_live_requests(state, records, self._requests),
+            is_priced=cost.usd is not None,
         )
 
     def price_with_jobs(self, rows: Sequence[RowCost]) -> list[float]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from agentraft_ray.batch._planning.plan_file import Settled, Spool
+from agentraft_ray.batch._planning.plan_file import PlanFile, Settled
 from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._rows.revisions import may_store_same_task
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
@@ -29,12 +29,12 @@ class SettledRows:
         self,
         table: BatchTable,
         size: int,
-        spool: Spool,
+        file: PlanFile,
         restarting: Callable[[Sequence[Entry]], Awaitable[set[int]]],
     ) -> None:
         self._table = table
         self._size = size
-        self._spool = spool
+        self._file = file
         self._restarting = restarting
         self._pages: set[int] = set()
 
@@ -44,7 +44,7 @@ class SettledRows:
             return None
         if position // PAGE_ROWS not in self._pages:
             await self._read_page(position // PAGE_ROWS)
-        settled = self._spool.settled_at(position)
+        settled = self._file.settled_at(position)
         return settled if settled is not None and settled.content == row.content else None
 
     async def _read_page(self, page: int) -> None:
@@ -52,7 +52,7 @@ class SettledRows:
         for start in range(0, len(positions), CHUNK_ROWS):
             entries = await self._table.read_available(positions[start : start + CHUNK_ROWS])
             restarting = await self._restarting(entries)
-            self._spool.add_settled(
+            self._file.add_settled(
                 Settled(entry.position, entry.content, entry.log_index > 0)
                 for entry in entries
                 if entry.position not in restarting and not may_store_same_task(entry)

@@ -26,7 +26,7 @@ from agentraft_ray.batch._quality.comparison import (
     ComparedBatch,
     StoredDifference,
 )
-from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.optimism import reason_for_optimism
 from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, Pair, PairReader, Side
 from agentraft_ray.batch._rows.versions import PipelineVersion
@@ -143,6 +143,11 @@ class _Differing(NamedTuple):
     is_from_table: bool
 
     @property
+    def positions(self) -> tuple[int, int]:
+        """The positions in the old and the new batch."""
+        return self.old_position, self.new_position
+
+    @property
     def is_graded(self) -> bool:
         return is_graded((self.old, self.new))
 
@@ -222,7 +227,7 @@ class _Tally:
         self._rows = 0
         self._edited = 0
         self._differing: list[_Differing] = []
-        self._stored = Spooled(StoredDifference, reader.client.logs.cipher)
+        self._stored = DiskList(StoredDifference, reader.client.logs.cipher)
         self._fields = Counter[str]()
         self._ids: dict[str, list[str]] = {"repaired": [], "broken": []}
         self._types: tuple[str, str] | None = None  # Of a row whose outputs have other types.
@@ -257,7 +262,14 @@ class _Tally:
         entry = pair.new.entry
         is_from_table = any(side.entry.has_table_answer for side in pair)
         self._differing.append(
-            _Differing(pair.old.entry.position, entry.position, entry.key, old, new, is_from_table)
+            _Differing(
+                old_position=pair.old.entry.position,
+                new_position=entry.position,
+                key=entry.key,
+                old=old,
+                new=new,
+                is_from_table=is_from_table,
+            )
         )
         stored = StoredDifference(
             id=pair.old.entry.id or "",
@@ -300,10 +312,10 @@ class _Tally:
         found = [_Evidence(None, [], 0, len(rows), self._rows)]
         for side, audit in enumerate(self._audits):
             ranks = audit.ranks
-            ranked = {ranks[at]: row for row in rows if (at := row[:2][side]) in ranks}
+            ranked = {ranks[at]: row for row in rows if (at := row.positions[side]) in ranks}
             order = [ranked[rank] for rank in sorted(ranked)]
             evidence = _prefix("audit", order, len(order), self._audited[side])
-            unknown = sum(not audit.covers(row[:2][side]) for row in rows)
+            unknown = sum(not audit.covers(row.positions[side]) for row in rows)
             lost = sum(positions[side] in ranks for positions in self._reader.unknown)
             found.append(evidence._replace(outside=self._outside[side], unknown=unknown, lost=lost))
         return max(found, key=lambda evidence: len(evidence.counted))

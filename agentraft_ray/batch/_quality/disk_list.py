@@ -13,14 +13,14 @@ from msgspec import msgpack
 
 from agentraft_ray.checkpoint._encryption import Cipher
 
-__all__ = ["Spooled"]
+__all__ = ["DiskList"]
 
 T = TypeVar("T")
 
 _MAX_MEMORY_BYTES = 16 * 1024 * 1024
 
 
-class Spooled(Sequence[T]):
+class DiskList(Sequence[T]):
     """A growing sequence that moves to a temporary file. It compares and pickles as a tuple."""
 
     def __init__(self, kind: type[T], cipher: Cipher) -> None:

@@ -63,8 +63,10 @@ async def _shipped(logs: RunLogs, run_id: str, definition_id: bytes) -> dict[int
         if isinstance(record, RunAdmitted):
             is_current = state.plan.definition_id == definition_id
         elif isinstance(record, OutputProposed | StepCommitted) and record.certificate:
-            is_held = record.certificate.approval not in ("", APPROVAL_NOT_NEEDED)
-            found.setdefault(record.certificate.step, record.certificate.passed and not is_held)
+            needs_approval = record.certificate.approval not in ("", APPROVAL_NOT_NEEDED)
+            found.setdefault(
+                record.certificate.step, record.certificate.passed and not needs_approval
+            )
         elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
             found.setdefault(record.step, False)
         elif isinstance(record, AttemptRejected) and (

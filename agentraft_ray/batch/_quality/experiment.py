@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import ExperimentScope
 from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_experiment
 from agentraft_ray._worker.journal.experiments import unconfirmed_tool
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
-from agentraft_ray.batch._planning.plan_file import Spool
+from agentraft_ray.batch._planning.plan_file import PlanFile
 from agentraft_ray.batch._planning.renames import keyed_chunks
 from agentraft_ray.batch._quality.audit_ranks import AuditRanks
 from agentraft_ray.batch._quality.comparer import check_shapes, last_shape
@@ -141,12 +141,12 @@ class BatchExperiment:
         answers = 0
         if reader is None:
             return changed
-        with contextlib.closing(Spool(self._client.logs)) as spool:
+        with contextlib.closing(PlanFile(self._client.logs)) as file:
             async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
                 positions = await self.batch.positions_of([row.key for row in rows])
                 for row in rows:
-                    spool.add_row(replace(row, task=None), positions.get(row.key), starts=False)
-            for given in spool.by_position():
+                    file.add_row(replace(row, task=None), positions.get(row.key), starts=False)
+            for given in file.by_position():
                 for entry in await self.batch.entries([*given]):
                     row = given[entry.position]
                     if entry.content != row.content:

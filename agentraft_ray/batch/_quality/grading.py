@@ -30,7 +30,7 @@ from agentraft_ray.batch._quality.own_outputs import is_untouched, own_output
 from agentraft_ray.batch._rows.outcomes import read_output
 from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
 from agentraft_ray.batch._rows.versions import PipelineVersion
-from agentraft_ray.checkpoint._batches.right_answers import OwnOutput, RightAnswer
+from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, OwnOutput, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, Head, RowGrades
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.checkpoint._log.run_log import payloads_of
@@ -94,7 +94,14 @@ class Grader:
         head = await table.head()
         version = await PipelineVersion.read(table, head.version)
         shape = Shape.decode(version.plan.spec.block[-1].shape if version else b"")
-        return cls(client, table, UNKNOWN_STEP, shape, compare, head.has_key)
+        return cls(
+            client=client,
+            table=table,
+            step=UNKNOWN_STEP,
+            shape=shape,
+            compare=compare,
+            lacks_key=head.has_key,
+        )
 
     def for_step(self, spec: StepSpec, compiled: CompiledPipeline | None) -> Grader:
         """Return the grader of an earlier step."""
@@ -144,7 +151,7 @@ class Grader:
     async def _with_grades(self, entry: Entry, answer: RightAnswer, task: Task) -> Entry:
         effects = effects_of(entry)
         own = await own_output(self.client, self.table, entry)
-        output = own.data if own.status == "held" else entry.output
+        output = own.data if own.status == PROTECTS_VALUE else entry.output
         if output is None and entry.status == "succeeded":
             state = await self.client.logs.fold(self.table.run_id(entry))
             output = await read_output(self.client, state)

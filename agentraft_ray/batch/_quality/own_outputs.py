@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint._batches.right_answers import OwnOutput, RightAnswer
+from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, OwnOutput, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
@@ -65,8 +65,8 @@ async def _from_log(client: Client, run_id: str) -> OwnOutput:
     if state.impact.accepted == BY_HUMAN and not reader.has_copies and not reader.decided:
         return _IN_REVIEW  # A human has decided in a child run.
     data = await payload_data(client.logs, run_id, reader.outputs[last], state.index)
-    is_held = last in reader.held and not state.has_commit(last)
-    return OwnOutput("held" if is_held else "shipped", data)
+    protects_value = last in reader.protected and not state.has_commit(last)
+    return OwnOutput(PROTECTS_VALUE if protects_value else "shipped", data)
 
 
 def _without_output(state: RunState, *, is_decided: bool) -> OwnOutput:
@@ -151,7 +151,7 @@ class _Reader:
 
     Attributes:
         decided: The steps whose outputs a human has changed. Their later records are ignored.
-        held: The steps whose outputs have waited to protect a human's value.
+        protected: The steps whose outputs have waited to protect a human's value.
         needs_human: Whether the run could not have continued without a human's judgment.
         has_asked: Whether a step has asked a question of its own.
         is_answered: Whether a human has answered such a question.
@@ -164,7 +164,7 @@ class _Reader:
         self.outputs: dict[int, Payload] = {}
         self.has_passed: dict[int, bool] = {}
         self.decided: set[int] = set()
-        self.held: set[int] = set()
+        self.protected: set[int] = set()
         self.needs_human = False
         self.has_asked = False
         self.is_answered = False
@@ -246,4 +246,4 @@ class _Reader:
         self.outputs[step] = output
         self.has_passed[step] = verdict.passed
         if verdict.is_held:
-            self.held.add(step)
+            self.protected.add(step)

@@ -16,7 +16,7 @@ from agentraft_ray._util.identity import digest_of_parts, is_experiment
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.experiments import stop_in
-from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.grading import UNGRADABLE, Grader
 from agentraft_ray.batch._quality.own_outputs import OwnSteps, is_untouched, own_output
 from agentraft_ray.batch._reading.dropped_columns import cells_of, stored_tasks
@@ -186,7 +186,7 @@ class PairReader:
         self.unfinished = 0
         origin = self.new_head.origin
         async for window in self._windows():
-            old_rows = Spooled(_Row, self.client.logs.cipher)
+            old_rows = DiskList(_Row, self.client.logs.cipher)
             places = dict[int, int]()  # The index in `old_rows`, by the new position.
             old_reruns = Reruns((origin.version, origin.code) if origin else None)
             new_reruns = Reruns()
@@ -460,7 +460,14 @@ async def _side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
     else:
         return None
     spec = run.state.plan.step(index)
-    return Side(side.entry, own, step, spec, await run.entered_value(index), final)
+    return Side(
+        entry=side.entry,
+        own=own,
+        step=step,
+        spec=spec,
+        entered=await run.entered_value(index),
+        final=final,
+    )
 
 
 def _have_same_type(old: Side, new: Side) -> bool:

@@ -152,7 +152,17 @@ async def _read_calls(logs: RunLogs, run_id: str, place: bytes) -> list[_Call]:
             is_random = record.details.name == "random"
             is_reusable = record.output is not None and not (must_run or is_random)
             verdicts = record.check.verdicts if record.check else ()
-            calls.append(_Call(run_id, place, step, record, record.details, is_reusable, verdicts))
+            calls.append(
+                _Call(
+                    run_id=run_id,
+                    place=place,
+                    step=step,
+                    record=record,
+                    details=record.details,
+                    is_reusable=is_reusable,
+                    verdicts=verdicts,
+                )
+            )
     return calls
 
 

@@ -409,16 +409,19 @@ class RowReader:
                 "id" if column or isinstance(record, Task) else "content, and there is no id_column"
             )
             problem = ("DuplicateId", f"An earlier row has the same {same}.")
+        cause, reason = problem
+        keeps_cells = cause and not isinstance(record, Unreadable)
         return InputRow(
-            row_id,
-            key_of(salt, identity, occurrence),
-            content,
-            None if problem[0] else stored,
-            *problem,
-            answer,
-            _rejected_task(record) if problem[0] and not isinstance(record, Unreadable) else None,
-            None if self._labels is None else _encoded_label(next(self._labels)),
-            is_document=isinstance(record, Document) and not problem[0],
+            id=row_id,
+            key=key_of(salt, identity, occurrence),
+            content=content,
+            task=None if cause else stored,
+            cause=cause,
+            reason=reason,
+            answer=answer,
+            rejected_task=_rejected_task(record) if keeps_cells else None,
+            label=None if self._labels is None else _encoded_label(next(self._labels)),
+            is_document=isinstance(record, Document) and not cause,
         )
 
     def _task(self, record: Any) -> Task:

@@ -102,7 +102,8 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
     )
     _reject_tables(f"{root}/{name}" for name in names)
     if any(name.lower().endswith((".parquet", ".pq")) for name in (root, *names)):
-        for parent in system.parents if depth == math.inf else [root, *system.parents]:
+        parents = system.parents if depth == math.inf else [root, *system.parents]
+        for parent in parents:
             for marker in _TABLE_FORMATS:
                 with contextlib.suppress(OSError):  # Access may be limited to the input.
                     _reject_tables(system.below(f"{parent}/{marker}"))

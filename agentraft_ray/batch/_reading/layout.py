@@ -69,8 +69,9 @@ def layout_of(
     for record in first:
         is_task = isinstance(record, Task)
         cells = {"id": "", "goal": "", **record.inputs} if is_task else record
-        for name, value in cells.items() if isinstance(cells, Mapping) else ():
-            layout.kinds[_name(name)] = layout.kinds.get(_name(name)) or scalar_kind(value)
+        if isinstance(cells, Mapping):
+            for name, value in cells.items():
+                layout.kinds[_name(name)] = layout.kinds.get(_name(name)) or scalar_kind(value)
     if schema is not None:
         layout.schema = schema.remove_metadata().serialize().to_pybytes()
         layout.kinds = layout.kinds or dict.fromkeys(filter(reads, schema.names), "")

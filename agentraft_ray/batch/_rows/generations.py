@@ -136,7 +136,7 @@ class Generations:
             return entry
         await require_task(logs, run_id(0), task)
         # Any other run may have been retried outside the batch, so a human confirms new effects.
-        # The same applies if the lost log may have held a refusal.
+        # The same applies if the lost log may have contained a refusal.
         decided = () if "decisions" in redo.forgets else entry.decided
         is_read = redo.status == "succeeded" and not (decided or entry.blocked)
         generation = entry.generation + 1

@@ -20,7 +20,7 @@ from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._results import PauseKind
-from agentraft_ray.batch._rows.pass_rate_watch import note_repair, watch_for_fall
+from agentraft_ray.batch._rows.pass_rate_watch import note_repair, watch_pass_rate
 from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.checkpoint._batches.counters import NOTHING, RATE_ROWS, Amount
 from agentraft_ray.checkpoint._batches.history import Ending
@@ -177,7 +177,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
     if old.is_in_review:
         _start_turn(head, new)
     turn = head.end_turn(new.position, new.turn, mark)
-    _note_course(head, old, new, mark)
+    _note_history(head, old, new, mark)
     if mark in (Mark.FAILED, Mark.UNDECIDED):
         head.last_failure = new.reason
     if mark is not Mark.OPEN:
@@ -206,8 +206,8 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
         pause(head, "failure_rate", f"{excess}. {_advice(head)}", head.last_failure)
 
 
-def _note_course(head: Head, old: Entry, new: Entry, mark: Mark) -> None:
-    """Add a row that has run to the course of the batch, and watch the share of rows that pass."""
+def _note_history(head: Head, old: Entry, new: Entry, mark: Mark) -> None:
+    """Add a row that has run to the history of the batch, and watch the share of rows that pass."""
     if mark is Mark.PASSED or new.status == "cancelled":
         note_repair(head, new.position)
     if old.status != "running" or new.status in ("pending", "cancelled"):
@@ -218,7 +218,7 @@ def _note_course(head: Head, old: Entry, new: Entry, mark: Mark) -> None:
     is_first = not old.turn
     head.note_ending(new.position, "passed" if mark is Mark.PASSED else ending, is_first=is_first)
     if is_first:
-        watch_for_fall(head, new.position)
+        watch_pass_rate(head, new.position)
 
 
 def _count_disputes(head: Head, texts: Collection[str]) -> None:

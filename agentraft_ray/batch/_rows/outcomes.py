@@ -157,20 +157,20 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         charged=charged + entry.prepaid + (Amount.of(totals.charged.live) - inherited_charge),
         effects=tuple(
             StoredEffect(
-                effect.name,
-                effect.step,
-                effect.status,
-                _json(dict(effect.arguments)),
-                _json(effect.result),
-                effect.kind,
-                effect.error and shorten(effect.error),
-                effect.is_generated,
-                effect.started_at,
-                effect.seconds,
-                effect.cost.to_cost(),
-                "" if effect.run_id == result.run_id else effect.run_id,
-                effect.id,
-                effect.is_kept,
+                name=effect.name,
+                step=effect.step,
+                status=effect.status,
+                arguments=_json(dict(effect.arguments)),
+                result=_json(effect.result),
+                kind=effect.kind,
+                error=effect.error and shorten(effect.error),
+                is_generated=effect.is_generated,
+                started_at=effect.started_at,
+                seconds=effect.seconds,
+                cost=effect.cost.to_cost(),
+                run_id="" if effect.run_id == result.run_id else effect.run_id,
+                id=effect.id,
+                is_kept=effect.is_kept,
             )
             for effect in result.effects
         ),
@@ -371,21 +371,24 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
     )
 
 
-async def decided_rows(client: Client, table: BatchTable, held: Sequence[str] = ()) -> list[Entry]:
-    """Return the rows with a decision in their inbox, or with one of the runs in `held`."""
+async def decided_rows(
+    client: Client, table: BatchTable, pending: Sequence[str] = ()
+) -> list[Entry]:
+    """Return the rows with a decision in their inbox, or with one of the runs in `pending`."""
     kinds = {*DECISION_OF, "wake"}  # A decided child wakes its parent.
     found = list[Entry]()
-    async for entries in table.scan(
-        ["waiting", "running", "failed"] if held else ["waiting", "running"]
-    ):
+    statuses: list[RowStatus] = ["waiting", "running"]
+    if pending:
+        statuses.append("failed")
+    async for entries in table.scan(statuses):
         rows = {table.run_id(it): it for it in entries if it.has_run and it.left_as is None}
         inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
         for run_id, entry in rows.items():
             events = (
                 command_event(run_id, one, client.logs.cipher) for one in inboxes.get(run_id, ())
             )
-            is_held = any(f"{other}.".startswith(f"{run_id}.") for other in held)
-            if is_held or any(event.kind in kinds for event in events):
+            has_pending = any(f"{other}.".startswith(f"{run_id}.") for other in pending)
+            if has_pending or any(event.kind in kinds for event in events):
                 found.append(entry)
     return found
 

@@ -31,13 +31,13 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
     """Return the entry for a row that a driver is about to run. A new row gets `position`."""
     if old is None or not (old.has_run or old.status == "cancelled"):
         entry = Entry(
-            position if old is None else old.position,
-            row.id,
-            row.key,
-            row.content,
-            "failed" if row.task is None else "pending",
-            row.cause,
-            row.reason,
+            position=position if old is None else old.position,
+            id=row.id,
+            key=row.key,
+            content=row.content,
+            status="failed" if row.task is None else "pending",
+            cause=row.cause,
+            reason=row.reason,
             answer=row.answer,
             claim=None if old is None else old.claim,
             duplicates=() if old is None else old.duplicates,

@@ -91,11 +91,11 @@ class Selection:
 
     async def chunks(self, start: int = 0) -> AsyncIterator[list[Entry]]:
         """Yield the selected rows in order, from a starting position."""
-        async for chunk in (
-            self.table.scan(self.statuses, start)
-            if self.positions is None
-            else _entries_at(self.table, sorted(at for at in self.positions if at >= start))
-        ):
+        if self.positions is None:
+            chunks = self.table.scan(self.statuses, start)
+        else:
+            chunks = _entries_at(self.table, sorted(at for at in self.positions if at >= start))
+        async for chunk in chunks:
             yield [entry for entry in chunk if await self.matches(entry)]
 
 

@@ -347,8 +347,10 @@ class BatchDriver:
         Only the first pass retries rows that were waiting for an operator to fix an error.
         """
         # Pending rows come last, because they may be unable to start until the other rows end.
-        passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
-        for statuses in passes if with_pending else passes[:1]:
+        passes: list[list[RowStatus]] = [["running", "waiting"]]
+        if with_pending:
+            passes.append(["pending"])
+        for statuses in passes:
             async for entries in self._table.scan(statuses, skips_missing=True):
                 found = await self._continuable(entries, is_first=is_first)
                 if self._head.pause is not None:

@@ -1,6 +1,6 @@
-"""The course of a batch: its outcomes, duration and cost, in the order in which rows have ended.
+"""The history of a batch: its outcomes, duration and cost, in the order in which rows have ended.
 
-The course consists of periods with equally many rows. When there are too many, each two become
+The history consists of periods with equally many rows. When there are too many, each two become
 one. Periods of equal duration would lose all detail when a batch continues on the next day.
 """
 
@@ -13,7 +13,7 @@ from typing import Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-__all__ = ["ENDINGS", "MAX_PERIODS", "Course", "Ending", "Period"]
+__all__ = ["ENDINGS", "MAX_PERIODS", "Ending", "History", "Period"]
 
 Ending = Literal["passed", "waiting", "failed"]
 """The outcome of a row that has stopped. A wait for a routine approval counts as "passed"."""
@@ -47,14 +47,14 @@ class Period(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-class Course(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class History(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """At most `MAX_PERIODS` periods. Each has `period_rows` rows, or fewer if it is the last."""
 
     periods: tuple[Period, ...] = ()
     period_rows: int = 1
 
-    def after(self, endings: Sequence[Ending], write: Period, started_at: float) -> Course:
-        """Return the course after one write to the batch.
+    def after(self, endings: Sequence[Ending], write: Period, started_at: float) -> History:
+        """Return the history after one write to the batch.
 
         Args:
             endings: The rows that have ended. They share the write's cost and duration.
@@ -65,7 +65,7 @@ class Course(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return self._with_cost(write)
         previous_at = self.periods[-1].ended_at if self.periods else 0.0
         seconds = max(0.0, write.ended_at - max(previous_at, started_at))
-        course = self
+        history = self
         for number, ending in enumerate(endings):
             row = Period(
                 tuple(int(ending == other) for other in ENDINGS),
@@ -74,10 +74,10 @@ class Course(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 _share(write.tokens, number, len(endings)),
                 _share(write.nano_usd, number, len(endings)),
             )
-            course = course._with_row(row)
-        return course
+            history = history._with_row(row)
+        return history
 
-    def _with_cost(self, write: Period) -> Course:
+    def _with_cost(self, write: Period) -> History:
         """Add the cost of rows that are still running, or that continue after a decision."""
         if not write.tokens and not write.nano_usd:
             return self
@@ -85,14 +85,14 @@ class Course(msgspec.Struct, frozen=True, array_like=True, gc=False):
         cost = Period(tokens=write.tokens, nano_usd=write.nano_usd)
         return replace(self, periods=(*earlier, last + cost))
 
-    def _with_row(self, row: Period) -> Course:
+    def _with_row(self, row: Period) -> History:
         periods = self.periods
         if periods and sum(periods[-1].rows) < self.period_rows:
             return replace(self, periods=(*periods[:-1], periods[-1] + row))
         if len(periods) < MAX_PERIODS:
             return replace(self, periods=(*periods, row))
         pairs = map(operator.add, periods[::2], periods[1::2])
-        return Course((*pairs, row), 2 * self.period_rows)
+        return History((*pairs, row), 2 * self.period_rows)
 
 
 def _share(total: int, number: int, parts: int) -> int:

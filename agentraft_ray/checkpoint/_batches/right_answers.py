@@ -7,10 +7,20 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-__all__ = ["LAST_STEP", "AnswerSource", "OwnOutput", "OwnStatus", "RightAnswer", "Supplied"]
+__all__ = [
+    "LAST_STEP",
+    "PROTECTS_VALUE",
+    "AnswerSource",
+    "OwnOutput",
+    "OwnStatus",
+    "RightAnswer",
+    "Supplied",
+]
 
 AnswerSource = Literal["table", "audit", "review", "comparison"]
 OwnStatus = Literal["shipped", "held", "in_review", "failed", "unknown"]
+PROTECTS_VALUE: OwnStatus = "held"
+"""The status of an output that has passed, and waits only to protect a human's value."""
 
 LAST_STEP = ""
 """The key of the last step in `Entry.supplied`, which does not change if the step is renamed."""
@@ -70,7 +80,7 @@ class OwnOutput(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of a row's run before any human's decision.
 
     Attributes:
-        status: "held" if the output has passed, and waits only to protect a human's value.
+        status: How the run has ended. See also `PROTECTS_VALUE`.
             "unknown" if the log has expired, or the run stopped before the last step for a reason
             that says nothing about the pipeline, such as a routine approval.
         data: The encoded output if it `has_passed`, or else None.
@@ -82,4 +92,4 @@ class OwnOutput(msgspec.Struct, frozen=True, array_like=True):
     @property
     def has_passed(self) -> bool:
         """True if the output counts as shipped."""
-        return self.status in ("shipped", "held")
+        return self.status in ("shipped", PROTECTS_VALUE)

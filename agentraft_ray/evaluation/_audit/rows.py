@@ -18,7 +18,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._quality.own_outputs import is_untouched, own_output
 from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
-from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
+from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -133,7 +133,7 @@ class AuditReader:
         if answer is not None and (answer.source, answer.version) == ("review", entry.version):
             is_labelled = False
         is_repaired = entry.status == "succeeded" and (is_labelled or (old and old.is_corrected))
-        return own.data if is_repaired or own.status == "held" else None
+        return own.data if is_repaired or own.status == PROTECTS_VALUE else None
 
     async def decision(self, row: AuditRow, by: str, *, is_right: bool | None) -> HumanDecision:
         """Return the decision of a row's label, or for None the withdrawal of its label."""

@@ -39,7 +39,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
 from agentraft_ray.batch._planning.plan import RISKS
-from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.experiment import Confirm, tool_names
 from agentraft_ray.batch._reading.input import BatchInput, RowReader
 from agentraft_ray.batch._results import BatchStatus
@@ -466,7 +466,7 @@ class _Driver:
         cipher = (
             client if isinstance(stored.client.logs.cipher, NoCipher) else stored.client
         ).logs.cipher
-        cases = Spooled(Case, cipher)
+        cases = DiskList(Case, cipher)
         results = Results(experiment, self._compiled, cipher)
         async for case in self._cases(stored):
             cases.extend([case])

@@ -10,7 +10,7 @@ from collections.abc import (
 )
 
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.batch._quality.disk_list import Spooled
+from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.evaluation._faults.rows import (
     Case,
@@ -38,9 +38,9 @@ class Results:
     def __init__(self, experiment: Experiment, compiled: CompiledPipeline, cipher: Cipher) -> None:
         self._experiment = experiment
         self._compiled = compiled
-        self._trials = Spooled(Trial, cipher)
-        self._clean_runs = Spooled(CleanRun, cipher)
-        self._real_errors = Spooled(RealError, cipher)
+        self._trials = DiskList(Trial, cipher)
+        self._clean_runs = DiskList(CleanRun, cipher)
+        self._real_errors = DiskList(RealError, cipher)
         self._coverage = Coverage()
         self._stale_reads = Counter[str]()
         self._planned_trials = self._planned_calls = 0

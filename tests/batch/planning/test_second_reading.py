@@ -13,7 +13,7 @@ import pytest
 
 from agentraft_ray import Step, StepContext
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._planning.plan_file import Spool
+from agentraft_ray.batch._planning.plan_file import PlanFile
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 from tests.batch.shop import batch_of, coordinator_of
 
@@ -34,7 +34,7 @@ class Office:
 
     def __init__(self) -> None:
         self.read: list[str] = []
-        self.spooled_bytes = 0
+        self.stored_bytes = 0
         self.coordinator = coordinator_of(Step("read", self.first_word))
 
     async def first_word(self, ctx: StepContext) -> str:
@@ -51,15 +51,13 @@ class Office:
 @pytest.fixture
 async def office(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Office]:
     made = Office()
-    close = Spool.close
+    close = PlanFile.close
 
-    def measure(spool: Spool) -> None:
-        (made.spooled_bytes,) = spool._db.execute(
-            "SELECT total(length(data)) FROM input"
-        ).fetchone()
-        close(spool)
+    def measure(file: PlanFile) -> None:
+        (made.stored_bytes,) = file._db.execute("SELECT total(length(data)) FROM input").fetchone()
+        close(file)
 
-    monkeypatch.setattr(Spool, "close", measure)
+    monkeypatch.setattr(PlanFile, "close", measure)
     monkeypatch.setattr("agentraft_ray.batch._planning.planner._MAX_COPIED_BYTES", 2.5 * TEXT_BYTES)
     async with made.coordinator:
         yield made
@@ -79,19 +77,19 @@ async def test_continuing_copies_only_the_first_inputs(
     assert (status.state, status.succeeded) == ("finished", 40)
     assert await office.outputs() == [*map(str, range(40))]
     assert len(office.read) == 40
-    assert office.spooled_bytes < 3 * TEXT_BYTES
+    assert office.stored_bytes < 3 * TEXT_BYTES
 
 
 async def test_iterator_copies_only_the_rows_that_start(office: Office) -> None:
     await office.batch(contracts(30)).run()
     assert (await office.batch(iter(contracts(35))).run()).succeeded == 35
-    assert 5 * TEXT_BYTES < office.spooled_bytes < 6 * TEXT_BYTES
+    assert 5 * TEXT_BYTES < office.stored_bytes < 6 * TEXT_BYTES
 
 
 async def test_sample_and_the_rest_keep_corrections_and_invalid_rows(office: Office) -> None:
     rows = contracts(30)
     await office.batch(rows).run(sample=10)
-    assert office.spooled_bytes < 3 * TEXT_BYTES
+    assert office.stored_bytes < 3 * TEXT_BYTES
     edited = int(office.read[0])
     rows[edited] = {"id": edited, "text": "edited"}
     status = await office.batch([*rows, rows[-1], {"text": "no id"}]).run()

@@ -1,4 +1,4 @@
-"""Tests for the course of a batch, and for the warning when fewer of its rows pass."""
+"""Tests for the history of a batch, and for the warning when fewer of its rows pass."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, NonRetryableError, Step, StepContext
 from agentraft_ray.batch._rows.pass_rate_watch import watch_for_fall
-from agentraft_ray.checkpoint._batches.history import MAX_PERIODS, Course, Period
+from agentraft_ray.checkpoint._batches.history import MAX_PERIODS, History, Period
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.client import Client
 from agentraft_ray.coordinator._notify.snapshot import Snapshot, take_snapshot
@@ -32,28 +32,28 @@ async def head_of(store: Any) -> Head:
     return await BatchTable(Client(store).logs, "tickets").head()
 
 
-def whole(course: Course) -> Period:
-    return sum(course.periods, Period())
+def whole(history: History) -> Period:
+    return sum(history.periods, Period())
 
 
-def test_course_is_bounded_and_keeps_its_sums() -> None:
-    course = Course()
+def test_history_is_bounded_and_keeps_its_sums() -> None:
+    history = History()
     for second in range(1, 1_001):
         write = Period(ended_at=second, tokens=10, nano_usd=7)
-        course = course.after(["passed", "passed", "failed"], write, 0)
-    assert MAX_PERIODS / 2 <= len(course.periods) <= MAX_PERIODS
-    assert {sum(period.rows) for period in course.periods[:-1]} == {course.period_rows}
-    assert whole(course) == Period((2_000, 0, 1_000), 1_000, pytest.approx(1_000), 10_000, 7_000)
+        history = history.after(["passed", "passed", "failed"], write, 0)
+    assert MAX_PERIODS / 2 <= len(history.periods) <= MAX_PERIODS
+    assert {sum(period.rows) for period in history.periods[:-1]} == {history.period_rows}
+    assert whole(history) == Period((2_000, 0, 1_000), 1_000, pytest.approx(1_000), 10_000, 7_000)
 
 
-def test_course_omits_the_time_between_two_runs() -> None:
-    course = Course().after(["passed"], Period(ended_at=12), started_at=10)
-    course = course.after(["passed"], Period(ended_at=86_403), started_at=86_400)
-    assert [period.seconds for period in course.periods] == [2, 3]
+def test_history_omits_the_time_between_two_runs() -> None:
+    history = History().after(["passed"], Period(ended_at=12), started_at=10)
+    history = history.after(["passed"], Period(ended_at=86_403), started_at=86_400)
+    assert [period.seconds for period in history.periods] == [2, 3]
 
 
 @pytest.mark.slow
-async def test_course_counts_each_end_once_across_drivers_restarts_and_retries() -> None:
+async def test_history_counts_each_end_once_across_drivers_restarts_and_retries() -> None:
     store = InMemoryCheckpointStore()
     broken = set(range(0, 90, 9))
 
@@ -63,11 +63,11 @@ async def test_course_counts_each_end_once_across_drivers_restarts_and_retries()
 
     await run(20)
     await asyncio.gather(run(90), run(90), run(90))
-    assert whole((await head_of(store)).course).rows == (80, 0, 10)
+    assert whole((await head_of(store)).history).rows == (80, 0, 10)
     async with coordinator_of(answer(lambda _: False), store=store) as coordinator:
         await batch_of(coordinator, tickets(90)).retry()
     head = await head_of(store)
-    total = whole(head.course)
+    total = whole(head.history)
     assert (total.rows, total.tokens, total.nano_usd) == ((90, 0, 10), 1_000, head.cost.nano_usd)
 
 
@@ -78,7 +78,7 @@ async def test_approved_row_has_passed_once() -> None:
         await batch.run()
         await batch.accept()
         assert (await batch.run()).succeeded == 3
-    assert whole((await head_of(store)).course).rows == (3, 0, 0)
+    assert whole((await head_of(store)).history).rows == (3, 0, 0)
 
 
 @pytest.mark.slow
