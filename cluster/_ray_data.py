@@ -17,7 +17,7 @@ import ray
 import ray.data
 
 from agentraft_ray.batch import AsyncBatch, Batch
-from agentraft_ray.batch._planning.plan import checked_risks
+from agentraft_ray.batch._planning.plan import parse_risks
 from agentraft_ray.batch._running.driver import rows_per_block
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
@@ -39,7 +39,7 @@ class DatasetStage:
 
     Attributes:
         name: The name of the batch.
-        settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
+        settings: The arguments of `Coordinator.batch`, as `validate_settings` returns them.
         bookkeeping: See `Batch.export`.
         known: The number of rows that the batch had before the stage.
         allow: See `Batch.process`.
@@ -114,7 +114,7 @@ class RunPipeline:
         self._bookkeeping = stage.bookkeeping
         self._known = stage.known
         self._job = stage.job
-        self._allow = checked_risks(stage.allow)
+        self._allow = parse_risks(stage.allow)
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 
     def __call__(self, block: Any) -> Any:

@@ -42,7 +42,7 @@ from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._quality import corrections
-from agentraft_ray.batch._rows.outcomes import decided_rows
+from agentraft_ray.batch._rows.outcomes import find_decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import (
     Client,
@@ -548,7 +548,7 @@ async def _decide_rows(
     decide = opened.reject if choice == "reject" else opened.accept
     number = await decide(step, by=by, note=note, cause=cause, ids=rows or None)
     printer.result({"rows": number}, f"{choice.title()}ed {count(number, 'row')}.")
-    return [table.run_id(entry) for entry in await decided_rows(client, table)]
+    return [table.run_id(entry) for entry in await find_decided_rows(client, table)]
 
 
 def _whole_note(item: ReviewItem, blame: str, start: str) -> str:

@@ -12,10 +12,15 @@ from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.comparer import compare_batches
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.batch._quality.grading import Grader
-from agentraft_ray.batch._quality.report import BatchReport, report_of
+from agentraft_ray.batch._quality.report import BatchReport, summarize_rows
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, RowStatus
 from agentraft_ray.batch._rows.outcomes import refresh_rows
-from agentraft_ray.batch._rows.selection import RowFilter, Selection, positions_of, statuses_of
+from agentraft_ray.batch._rows.selection import (
+    RowFilter,
+    Selection,
+    resolve_positions,
+    resolve_statuses,
+)
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 
@@ -49,8 +54,8 @@ async def build_selection(
 
     if version is None:
         version = "" if filters.get("stale") is None else await _read_version(context, table)
-    statuses = statuses_of(filters, among)
-    positions = await positions_of(table, filters, requires_ids=requires_ids)
+    statuses = resolve_statuses(filters, among)
+    positions = await resolve_positions(table, filters, requires_ids=requires_ids)
     is_wrong = None
     if filters.get("wrong") is not None:
         is_wrong = (await _build_grader(context, table)).is_wrong
@@ -121,10 +126,10 @@ async def build_report(
     async def grade_rows() -> AsyncIterator[Entry]:
         grader = await _build_grader(context, table, compare)
         async for chunk in select_rows(context, table, {}, refreshes=refreshes):
-            for entry in await grader.all_graded(chunk):
+            for entry in await grader.grade_rows(chunk):
                 yield entry
 
-    return await report_of(grade_rows())
+    return await summarize_rows(grade_rows())
 
 
 async def compare_with(context: BatchContext, table: BatchTable, other: str) -> BatchComparison:

@@ -36,7 +36,7 @@ __all__ = [
     "RowOutcome",
     "RowStatus",
     "error_cause",
-    "jobs_of",
+    "list_jobs",
     "shorten",
 ]
 
@@ -92,7 +92,7 @@ class ProviderJob:
         )
 
 
-def jobs_of(head: Head) -> tuple[ProviderJob, ...]:
+def list_jobs(head: Head) -> tuple[ProviderJob, ...]:
     """Return the jobs of a batch, oldest first."""
     return tuple(
         ProviderJob(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from dataclasses import replace as replace_field
 
-from agentraft_ray.batch._results import BatchState, BatchStatus, jobs_of
-from agentraft_ray.batch._rows.outcomes import FINISHED, decided_rows, refresh_rows
+from agentraft_ray.batch._results import BatchState, BatchStatus, list_jobs
+from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.client import Client
 from agentraft_ray.client._held import HeldDecisions
@@ -32,7 +32,7 @@ async def read_status(client: Client, table: BatchTable, *, refreshes: bool = Fa
     if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
         pending = await HeldDecisions(client.logs).read()
         run_ids = [decision.run_id for decision in pending.values()]
-        status = replace_field(status, decided=len(await decided_rows(client, table, run_ids)))
+        status = replace_field(status, decided=len(await find_decided_rows(client, table, run_ids)))
     if status.state == "interrupted" and (head.collected or not head.is_read):
         reason = _UNCOLLECTED if head.collected else _UNREAD.format(head.size)
         return replace_field(status, reason=reason, redacted_reason=reason)
@@ -74,7 +74,7 @@ def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         redacted_reason=head.pause_reason(is_redacted=True) if pause_kind else shortage,
         warnings=head.warnings,
         collection=head.describe_collection(),
-        jobs=jobs_of(head),
+        jobs=list_jobs(head),
         total=total,
         done=sum(counts[status] for status in FINISHED),
         pending=pending,

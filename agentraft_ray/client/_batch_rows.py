@@ -44,7 +44,7 @@ async def row_ids(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, str | None
 async def located_task(logs: RunLogs, state: RunState) -> TaskRecord:
     """Return the task of a run, with the latest locations of its files."""
     row = (await _rows(logs, [state.run_id], LogCorrupted, ForeignKey)).get(state.run_id)
-    return state.task if row is None else row.located(state.task)
+    return state.task if row is None else row.relocate_files(state.task)
 
 
 async def is_replaced(logs: RunLogs, run_id: str) -> bool:

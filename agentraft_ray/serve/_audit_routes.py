@@ -16,11 +16,11 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
 from agentraft_ray.evaluation._audit.sample import Judgment
 from agentraft_ray.serve._auth import Principal, check_may_correct, check_pipeline_access
-from agentraft_ray.serve._form import Form, field_of, form_of
+from agentraft_ray.serve._form import Form, build_field, build_form
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
 
-__all__ = ["BatchName", "Session", "audit_router", "truncated"]
+__all__ = ["BatchName", "Session", "audit_router", "truncate"]
 
 _MAX_CHARS = 200_000
 
@@ -82,7 +82,9 @@ async def read_audit(
     """Return the measured errors of a batch, and the next row that no other auditor holds."""
     audit = await _audit(name, services, principal)
     return (
-        await _view(audit, services, principal, session) if await audit.is_drawn() else AuditView()
+        await _build_view(audit, services, principal, session)
+        if await audit.is_drawn()
+        else AuditView()
     )
 
 
@@ -99,7 +101,7 @@ async def draw_audit_sample(
     """Draw a sample, or extend it to `size` rows. With `again`, the sample is replaced."""
     audit = await _audit(name, services, principal)
     await audit.draw(again=again, size=size)
-    return await _view(audit, services, principal, session)
+    return await _build_view(audit, services, principal, session)
 
 
 @audit_router.post("/labels", response_model=AuditView)
@@ -134,30 +136,32 @@ async def label_audited_output(
             by=principal.name,
             session=session,
         )
-    return await _view(audit, services, principal, session)
+    return await _build_view(audit, services, principal, session)
 
 
-async def _view(audit: Audit, services: Serving, principal: Principal, session: str) -> AuditView:
+async def _build_view(
+    audit: Audit, services: Serving, principal: Principal, session: str
+) -> AuditView:
     estimate = await audit.estimate()
     if "operate" in principal.scopes:
         row = await audit.claim_next(principal.name, session)
     else:
         row = next(iter(await audit.unlabelled()), None)
-    item = await _item_view(row, services) if row else None
+    item = await _build_item_view(row, services) if row else None
     return AuditView(estimate, "\n".join(estimate.summary()), item)
 
 
-async def _item_view(item: AuditItem, services: Serving) -> AuditItemView:
+async def _build_item_view(item: AuditItem, services: Serving) -> AuditItemView:
     draft = Draft(item.output, (), Shape.decode(item.shape))
     try:
-        form = await form_of(services.client.logs, item.run_id, draft, item.encoded)
+        form = await build_form(services.client.logs, item.run_id, draft, item.encoded)
     except (RunExpired, RunNotFound):
-        form = Form(item.run_id, (), (), field_of(draft, item.encoded))
-    effects = tuple(map(truncated, item.effects))
-    return AuditItemView(item.run_id, item.row_id, form, truncated(item.given), effects)
+        form = Form(item.run_id, (), (), build_field(draft, item.encoded))
+    effects = tuple(map(truncate, item.effects))
+    return AuditItemView(item.run_id, item.row_id, form, truncate(item.given), effects)
 
 
-def truncated(text: str) -> str:
+def truncate(text: str) -> str:
     """Return the start of a long text, with a note on the rest."""
     rest = (
         f"\n[{len(text) - _MAX_CHARS:,} more characters are shown on the run's page]"

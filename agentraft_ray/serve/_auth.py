@@ -67,7 +67,7 @@ class Principal:
     scopes: frozenset[Scope]
     pipelines: frozenset[str] = frozenset()
 
-    def named(self, name: str) -> Principal | None:
+    def with_name(self, name: str) -> Principal | None:
         """Return a copy of this principal with the user name `name`, or None if it is invalid.
 
         The name is converted to lower case, so that ANN and ann count as the same reviewer.
@@ -204,7 +204,7 @@ class Approvers:
         """Whether any one reviewer may decide."""
         return self._rule == 1
 
-    async def needed(self, approval: Approval) -> int:
+    async def count_required(self, approval: Approval) -> int:
         """Return the number of reviewers required. Raises Refusal if this reviewer is rejected."""
         if not callable(self._rule):
             return self._rule
@@ -221,7 +221,7 @@ class Approvers:
         return needed
 
 
-async def authorized(
+async def authorize(
     client: Client, approvers: Approvers, principal: Principal, decision: Decision, command_id: str
 ) -> tuple[Decision, int]:
     """Return a client's decision with its author, and the number of reviewers who must agree.
@@ -263,14 +263,14 @@ async def authorized(
         steps = [(state.run_id, state.plan.spec.name, state.plan.name(wait.step))]
         has_rules = principal.pipelines or not approvers.is_default
         if has_rules and wait.about == "question" and isinstance(command, Answer):
-            steps += await _other_steps(
+            steps += await _find_affected_steps(
                 client, principal, state.plan.spec.name, wait.question, command
             )
         for run_id, pipeline, step in dict.fromkeys(steps):
             approval = Approval(
                 by=principal.name, run_id=run_id, pipeline=pipeline, step=step, output=output
             )
-            needed = max(needed, await approvers.needed(approval))
+            needed = max(needed, await approvers.count_required(approval))
     return decision, 1 if decision.needs_approval else needed
 
 
@@ -297,10 +297,10 @@ async def check_may_mark_undone(
         listed = await read_listed(client.logs, await client.logs.fold(run_id))
         _check_expired_children(principal, selected(listed, names))
         for answer in undoing(selected(listed, names)):
-            await _checked_pipeline(client, principal, answer.effect)
+            await _authorize_effect(client, principal, answer.effect)
 
 
-async def _other_steps(
+async def _find_affected_steps(
     client: Client, principal: Principal, own: str, question: Question, answer: Answer
 ) -> list[tuple[str, str, str]]:
     """Return the run, pipeline and step of each effect that an answer can repeat or replace.
@@ -313,7 +313,7 @@ async def _other_steps(
     effects = [it.effect for it in answers if it.kind in ("same", "undone")]
     if question.unknown_effect is not None:
         effects.append(question.unknown_effect)
-    steps = [(it.run_id, await _checked_pipeline(client, principal, it), it.step) for it in effects]
+    steps = [(it.run_id, await _authorize_effect(client, principal, it), it.step) for it in effects]
     return [(run_id, pipeline, step) for run_id, pipeline, step in steps if pipeline != own]
 
 
@@ -328,7 +328,7 @@ def _check_expired_children(principal: Principal, effects: Iterable[ListedEffect
         )
 
 
-async def _checked_pipeline(client: Client, principal: Principal, effect: EffectRef) -> str:
+async def _authorize_effect(client: Client, principal: Principal, effect: EffectRef) -> str:
     """Return the pipeline that has started an effect, or raise Refusal if the client lacks it.
 
     A run also lists the effects of its descendants, and may ask about those of its ancestors.
@@ -341,8 +341,8 @@ async def _checked_pipeline(client: Client, principal: Principal, effect: Effect
 async def decide(
     client: Client, approvers: Approvers, principal: Principal, decision: Decision, command_id: str
 ) -> int:
-    """Record an `authorized` decision, and return the number of reviewers who must still agree."""
-    decision, reviewers = await authorized(client, approvers, principal, decision, command_id)
+    """Authorize and record a decision, and return the number of missing approvals."""
+    decision, reviewers = await authorize(client, approvers, principal, decision, command_id)
     return await client.decide(decision, command_id=command_id, reviewers=reviewers)
 
 

@@ -23,9 +23,9 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, RowStatus
-from agentraft_ray.batch._exporting.row_reading import read_rows, row_of
+from agentraft_ray.batch._exporting.row_reading import build_row, read_rows
 from agentraft_ray.batch._queries import select_rows
-from agentraft_ray.batch._rows.bulk import bulk_waits
+from agentraft_ray.batch._rows.bulk import find_bulk_waits
 from agentraft_ray.batch._rows.outcomes import refresh
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.history import ENDINGS, Period
@@ -33,7 +33,7 @@ from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
-from agentraft_ray.serve._form import text_of
+from agentraft_ray.serve._form import format_value
 
 __all__ = [
     "BatchPages",
@@ -146,7 +146,7 @@ class CoursePage(BaseModel):
 class BatchPages(AsyncBatch):
     """A batch with the paginated queries that the HTTP API needs."""
 
-    async def first_waits(self, request_id: str, wait_ids: set[str]) -> set[str]:
+    async def pin_waits(self, request_id: str, wait_ids: set[str]) -> set[str]:
         """Store the ids of the waits that a request decides, or return those of its first try."""
         table = BatchTable(self._client.logs, self.name)
         field = f"decided.{request_id}"
@@ -159,12 +159,12 @@ class BatchPages(AsyncBatch):
 
         return await table.transact(store)
 
-    async def course_page(self) -> CoursePage:
+    async def read_history(self) -> CoursePage:
         """Return the outcomes, duration and cost of the rows, in the order in which they ended."""
         head = await BatchTable(self._client.logs, self.name).head()
         return CoursePage(periods=[_period_view(it) for it in head.history.periods if any(it.rows)])
 
-    async def cause_page(self) -> CausePage:
+    async def read_cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""
         counts = Counter[tuple[RowStatus, str]]()
         examples = dict[tuple[RowStatus, str], str]()
@@ -182,7 +182,7 @@ class BatchPages(AsyncBatch):
             causes=groups, other_rows=counts.total() - sum(group.rows for group in groups)
         )
 
-    async def selection(
+    async def select(
         self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int
     ) -> list[tuple[Entry, str | None]]:
         """Return up to `limit` selected rows from position `start`, each with its run id."""
@@ -197,7 +197,7 @@ class BatchPages(AsyncBatch):
                     break
         return [(entry, table.run_id(entry) if entry.has_run else None) for entry in found[:limit]]
 
-    async def row_page(
+    async def read_row_page(
         self, filters: RowFilter, sort: RowSort, *, descending: bool, after: int | None, limit: int
     ) -> RowPage:
         """Return the selected rows that follow the row at position `after` in the given order."""
@@ -205,18 +205,18 @@ class BatchPages(AsyncBatch):
         if sort == "position" and not descending:
             entries = [
                 entry
-                for entry, _ in await self.selection(
+                for entry, _ in await self.select(
                     filters, ROW_STATUSES, 0 if after is None else after + 1, limit + 1
                 )
             ]
         else:
-            entries = await self._sorted(table, filters, sort, descending, after, limit + 1)
+            entries = await self._sort_rows(table, filters, sort, descending, after, limit + 1)
         await refresh(self._client, table, entries[:limit])
         reads = asyncio.Semaphore(_MAX_READS)
 
         async def view(entry: Entry) -> RowView:
             async with reads:
-                return await self._view(table, entry)
+                return await self._build_view(table, entry)
 
         rows = await asyncio.gather(
             *map(view, await table.entries([entry.position for entry in entries[:limit]]))
@@ -225,7 +225,7 @@ class BatchPages(AsyncBatch):
             rows=rows, next=entries[limit - 1].position if len(entries) > limit else None
         )
 
-    async def _sorted(
+    async def _sort_rows(
         self,
         table: BatchTable,
         filters: RowFilter,
@@ -259,9 +259,9 @@ class BatchPages(AsyncBatch):
             kept = (heapq.nlargest if descending else heapq.nsmallest)(limit, kept + rest, key=key)
         return kept
 
-    async def _view(self, table: BatchTable, entry: Entry) -> RowView:
+    async def _build_view(self, table: BatchTable, entry: Entry) -> RowView:
         result = entry.result
-        public = row_of(table, entry, None, None)
+        public = build_row(table, entry, None, None)
         row = RowView(
             **{name: getattr(public, name) for name in _COPIED},
             outcome=entry.outcome,
@@ -292,7 +292,7 @@ class BatchPages(AsyncBatch):
             row.output = preview((await read_rows(self._context, table, [entry]))[0].output)
         elif entry.status == "waiting" or entry.is_undecided:
             logs = self._client.logs
-            waits = partial(bulk_waits, self._client, row.run_id)
+            waits = partial(find_bulk_waits, self._client, row.run_id)
             # A step's start has no preview, so only the row's cause can show it.
             shown = await waits(entry.cause) or [
                 wait for wait in await waits(None) if wait.about == "output"
@@ -345,9 +345,11 @@ def preview(value: object) -> dict[str, str]:
 
 def _text(value: object, max_chars: int) -> str:
     if (named := fields_of(value)) is not None:
-        text = ", ".join(f"{text_of(key)}: {_text(item, max_chars)}" for key, item in named.items())
+        text = ", ".join(
+            f"{format_value(key)}: {_text(item, max_chars)}" for key, item in named.items()
+        )
     elif kind_of(value) == "list":
         text = "; ".join(_text(item, max_chars) for item in items_of(value)[:max_chars])
     else:
-        text = text_of(value)
+        text = format_value(value)
     return abbreviated(text, max_chars)

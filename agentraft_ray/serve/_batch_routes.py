@@ -158,13 +158,13 @@ async def get_batch(
 @batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))
 async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
-    return await batch.cause_page()
+    return await batch.read_cause_page()
 
 
 @batch_router.get("/{name}/course", response_model=CoursePage, responses=problems(404))
 async def get_batch_course(_: Reader, batch: NamedBatch) -> CoursePage:
     """Return the outcomes, throughput and cost of a batch over time."""
-    return await batch.course_page()
+    return await batch.read_history()
 
 
 @batch_router.post("/{name}/pause", response_model=BatchStatus, responses=problems(404))
@@ -274,7 +274,7 @@ async def list_batch_rows(
         stale=stale,
         wrong=wrong,
     )
-    return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
+    return await batch.read_row_page(filters, sort, descending=descending, after=after, limit=limit)
 
 
 @batch_router.post(
@@ -417,7 +417,7 @@ async def _decide_rows(
     result = await _for_each(services, principal, batch, selection, REVIEWABLE, collect)
     covered = {wait.id for waits in found.values() for wait in waits}
     if request_id := key_id(principal, key, kind, selection.model_dump_json()):
-        covered = await batch.first_waits(request_id, covered)
+        covered = await batch.pin_waits(request_id, covered)
     async with services.heavy.one(principal.name):
         for position, waits in found.items():
             reasons = [reason for wait in waits if (reason := await decide_wait(wait))]
@@ -466,7 +466,7 @@ async def _for_each(
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     skipped = []
     async with services.heavy.one(principal.name):
-        rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
+        rows = await batch.select(filters, among, selection.start, _MAX_ROWS + 1)
         for entry, run_id in rows[:_MAX_ROWS]:
             try:
                 # An earlier pipeline of the batch may have had another name.

@@ -19,12 +19,12 @@ from agentraft_ray.batch import AsyncBatch, BatchComparison, BatchStatus, Compar
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.evaluation import ComparisonAudit, ComparisonItem
 from agentraft_ray.evaluation._audit.comparison import Choice
-from agentraft_ray.serve._audit_routes import BatchName, Session, truncated
+from agentraft_ray.serve._audit_routes import BatchName, Session, truncate
 from agentraft_ray.serve._auth import check_may_correct, check_pipeline_access
 from agentraft_ray.serve._batch_pages import BatchPages, preview
 from agentraft_ray.serve._batch_routes import private_folder
 from agentraft_ray.serve._documents import FormSources
-from agentraft_ray.serve._form import Form, FormField, context_of, field_of, with_differences
+from agentraft_ray.serve._form import Form, FormField, build_context, build_field, with_differences
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import problems
 
@@ -221,7 +221,7 @@ async def read_draw(
     item = items[0] if items else None
     if item and {"operate", "overrule"} <= principal.scopes:
         item = await pair.audit.claim_next(principal.name, session)
-    return DrawView(size, len(items), await _item_view(pair, item))
+    return DrawView(size, len(items), await _build_item_view(pair, item))
 
 
 @comparison_router.post(f"{_PAIR}/draw", response_model=DrawView)
@@ -255,24 +255,24 @@ async def label_difference(
     check_may_correct(services.approvers, principal)
     await pair.audit.label(body.row_id, body.choice, by=principal.name)
     item = await pair.audit.claim_next(principal.name, session)
-    return DrawView(await pair.audit.size(), None, await _item_view(pair, item))
+    return DrawView(await pair.audit.size(), None, await _build_item_view(pair, item))
 
 
-async def _item_view(pair: _Pair, item: ComparisonItem | None) -> ComparisonItemView | None:
+async def _build_item_view(pair: _Pair, item: ComparisonItem | None) -> ComparisonItemView | None:
     if item is None:
         return None
-    form = await _inputs_form(pair.old, item)
+    form = await _build_inputs_form(pair.old, item)
     outputs = await runtime_threads.run(_shown_outputs, item)
-    return ComparisonItemView(item.row_id, form, truncated(item.given), outputs, item.step)
+    return ComparisonItemView(item.row_id, form, truncate(item.given), outputs, item.step)
 
 
-async def _inputs_form(batch: BatchPages, item: ComparisonItem) -> Form:
+async def _build_inputs_form(batch: BatchPages, item: ComparisonItem) -> Form:
     """Return a form without the outputs of earlier steps, which would reveal the old side."""
     inputs = [(name, it) for name, it in item.inputs.items() if not _is_id(it, item.row_id)]
     sources = FormSources(inputs, [])
-    [(_, run_id)] = await batch.selection(RowFilter(ids=[item.row_id]), ROW_STATUSES, 0, 1)
+    [(_, run_id)] = await batch.select(RowFilter(ids=[item.row_id]), ROW_STATUSES, 0, 1)
     documents = await runtime_threads.run(sources.documents)
-    return Form(run_id or "", documents, await runtime_threads.run(context_of, sources), None)
+    return Form(run_id or "", documents, await runtime_threads.run(build_context, sources), None)
 
 
 def _is_id(value: object, row_id: str) -> bool:
@@ -282,7 +282,7 @@ def _is_id(value: object, row_id: str) -> bool:
 def _shown_outputs(item: ComparisonItem) -> list[ShownOutput]:
     shape = Shape.decode(item.shape)
     fields = [
-        None if encoded is None else field_of(Draft(output, (), shape), encoded)
+        None if encoded is None else build_field(Draft(output, (), shape), encoded)
         for output, encoded in zip(item.outputs, item.encoded, strict=True)
     ]
     if (
@@ -291,7 +291,7 @@ def _shown_outputs(item: ComparisonItem) -> list[ShownOutput]:
         fields = [field and _without_class(field) for field in fields]
     versions = [field for field in fields if field is not None]
     return [
-        ShownOutput(field and with_differences(field, versions), tuple(map(truncated, effects)))
+        ShownOutput(field and with_differences(field, versions), tuple(map(truncate, effects)))
         for field, effects in zip(fields, item.effects, strict=True)
     ]
 

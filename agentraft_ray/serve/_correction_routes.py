@@ -13,8 +13,8 @@ from agentraft_ray.batch._quality.corrections import correct
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._corrections import NO_PIPELINE, refusals_of_failed_step
 from agentraft_ray.client._decisions import Decision, RunDecisions
-from agentraft_ray.serve._auth import authorized, check_pipeline_access
-from agentraft_ray.serve._form import Form, form_of
+from agentraft_ray.serve._auth import authorize, check_pipeline_access
+from agentraft_ray.serve._form import Form, build_form
 from agentraft_ray.serve._routes import Decider, HeavySlot, Reader, RunPath, Serving, deliver
 from agentraft_ray.serve._schemas import Done, FormAnswers, Refusal, problems
 
@@ -55,7 +55,7 @@ async def get_result_form(
     check_pipeline_access(principal, run.state.plan.spec.name)
     wait = run.to_correct()
     offer = await Offer.read(logs, run.state, wait)
-    form = await form_of(logs, run_id, offer.draft, offer.output)
+    form = await build_form(logs, run_id, offer.draft, offer.output)
     if wait.about == "result":
         return ResultForm(
             form, wait.id, "" if await services.pipeline_of(run_id) else NO_PIPELINE, ""
@@ -85,7 +85,7 @@ async def correct_result(
     decision = Decision(run_id, wait.id, "accept", value, fields=posted.answers, note=posted.note)
     if wait.about == "output":  # The run has failed instead of waiting in the inbox.
         return await deliver(services, principal, decision, "")
-    decision, _ = await authorized(client, services.approvers, principal, decision, "")
+    decision, _ = await authorize(client, services.approvers, principal, decision, "")
     if (compiled := await services.pipeline_of(run_id)) is None and wait.about == "result":
         raise Refusal(409, "conflict", NO_PIPELINE)
     await correct(client, decision, compiled)

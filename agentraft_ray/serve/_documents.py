@@ -104,18 +104,18 @@ class FormSources:
     def documents(self) -> tuple[FormDocument, ...]:
         """Return the files without their locations."""
         return tuple(
-            FormDocument(digest, name_of(file), file.pages[0] if file.pages else 1)
+            FormDocument(digest, display_name(file), file.pages[0] if file.pages else 1)
             for digest, file in self.files().items()
         )
 
 
-def name_of(file: File) -> str:
+def display_name(file: File) -> str:
     """Return the name under which a file is shown."""
     name = file.location.rpartition("/")[2] or f"Attachment of {file.size_bytes:,} bytes"
     return ", ".join(filter(None, [name.encode(errors="replace").decode(), page_label(file)]))
 
 
-async def _files_of_run(
+async def _read_run_files(
     run_id: RunPath, services: Serving, principal: Reader, _: HeavySlot
 ) -> dict[str, File]:
     logs = services.client.logs
@@ -123,7 +123,7 @@ async def _files_of_run(
     return await runtime_threads.run((await FormSources.read(logs, run_id)).files)
 
 
-RunFiles = Annotated[dict[str, File], Depends(_files_of_run)]
+RunFiles = Annotated[dict[str, File], Depends(_read_run_files)]
 
 
 @document_router.get("/{run_id}/documents/{digest}", response_model=DocumentPage)

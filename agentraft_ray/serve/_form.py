@@ -15,7 +15,7 @@ from agentraft_ray._values.file import as_file
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import FieldKind, Shape, kind_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.serve._documents import FormDocument, FormSources, name_of
+from agentraft_ray.serve._documents import FormDocument, FormSources, display_name
 
 _MAX_COMPARED_CHARS = 2_000  # The comparison takes quadratic time.
 
@@ -66,7 +66,7 @@ class Form:
     value: FormField | None
 
 
-async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes = b"") -> Form:
+async def build_form(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes = b"") -> Form:
     """Return the form for a value of a run. Apply its `FormAnswers` with `Draft.answered`.
 
     `stored` is the encoded value, which has the names of its classes.
@@ -74,22 +74,22 @@ async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes
     sources = await FormSources.read(logs, run_id)
 
     def build() -> Form:
-        value = field_of(draft, stored) if draft else None
-        return Form(run_id, sources.documents(), context_of(sources), value)
+        value = build_field(draft, stored) if draft else None
+        return Form(run_id, sources.documents(), build_context(sources), value)
 
     return await runtime_threads.run(build)
 
 
-def context_of(sources: FormSources) -> tuple[FormField, ...]:
+def build_context(sources: FormSources) -> tuple[FormField, ...]:
     """Return the values that a form shows beside its documents."""
     return tuple(
-        replace(field_of(Draft(value, ())), label=_printable(label))
+        replace(build_field(Draft(value, ())), label=_printable(label))
         for label, value in sources.context
         if kind_of(value) != "fixed"
     )
 
 
-def field_of(draft: Draft, stored: bytes = b"") -> FormField:
+def build_field(draft: Draft, stored: bytes = b"") -> FormField:
     """Return a value as a tree of fields."""
     fields = _Fields({dispute.field: dispute for dispute in draft.disputes})
     return fields.of(draft.record, (), draft.shape, decode_raw(stored) if stored else None)
@@ -103,16 +103,22 @@ class _Fields:
         if (dispute := self.disputes.get(path_text(path))) is None:
             # A null record or list has empty inputs, so that it can be filled.
             is_fillable = value is None and shape.parts
-            return self._agreed(shape.blank() if is_fillable else value, path, shape, raw)
+            return self._build_agreed_field(
+                shape.blank() if is_fillable else value, path, shape, raw
+            )
         shape = shape.of_all(dispute.values)
-        fields = [self._agreed(one, path, shape, None) for one in dispute.values]
+        fields = [self._build_agreed_field(one, path, shape, None) for one in dispute.values]
         choices = tuple(
             FormChoice(voters, with_differences(field, fields))
             for field, voters in zip(fields, dispute.voters, strict=True)
         )
-        return replace(self._agreed(value, path, shape, None), choices=choices, is_disputed=True)
+        return replace(
+            self._build_agreed_field(value, path, shape, None), choices=choices, is_disputed=True
+        )
 
-    def _agreed(self, value: Any, path: tuple[Any, ...], shape: Shape, raw: Any) -> FormField:
+    def _build_agreed_field(
+        self, value: Any, path: tuple[Any, ...], shape: Shape, raw: Any
+    ) -> FormField:
         name = path_text(path)
         label = _printable(path[-1]) if path else ""
         if isinstance(value, dict):
@@ -133,11 +139,13 @@ class _Fields:
             parts = tuple(
                 self.of(item, (*path, at), shape, raws.get(at)) for at, item in enumerate(items)
             )
-            new = self._agreed(shape.blank(), (*path, len(items)), shape, None)
+            new = self._build_agreed_field(shape.blank(), (*path, len(items)), shape, None)
             return FormField(name=name, label=label, kind="list", text="", parts=parts, blank=new)
         if (kind := shape.of(value).kind) in ("record", "list"):
             kind = "fixed"
-        return FormField(name, label, kind, text_of(value), options=tuple(map(str, shape.options)))
+        return FormField(
+            name, label, kind, format_value(value), options=tuple(map(str, shape.options))
+        )
 
 
 def with_differences(field: FormField, versions: Sequence[FormField]) -> FormField:
@@ -160,12 +168,12 @@ def with_differences(field: FormField, versions: Sequence[FormField]) -> FormFie
     return replace(field, marks=tuple(it.span() for it in re.finditer("x+", "".join(marked))))
 
 
-def text_of(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Return a plain value as the text of its input, and a file as its name."""
     if value is None:
         return ""
     if kind_of(value) == "fixed":
-        return name_of(as_file(value))
+        return display_name(as_file(value))
     return str(value).lower() if isinstance(value, bool) else _printable(json_value(value))
 
 

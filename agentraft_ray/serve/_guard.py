@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from agentraft_ray.serve._auth import VISITOR, Principal, Tokens
-from agentraft_ray.serve._schemas import PROBLEM_JSON, Refusal, encoded
+from agentraft_ray.serve._schemas import PROBLEM_JSON, Refusal, encode_problem
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
 __all__ = ["RequestGuard", "RequestSlots", "Shares"]
@@ -105,7 +105,7 @@ class RequestGuard:
             for name, value in scope["headers"]
             if name.lower() == header.lower().encode()
         ]
-        user = proxy.named(names[0]) if len(names) == 1 else None
+        user = proxy.with_name(names[0]) if len(names) == 1 else None
         if user is None:
             raise Refusal(
                 401,
@@ -119,7 +119,7 @@ class RequestGuard:
         """Reject requests for unknown host names, and cross-origin requests that change state."""
         host = headers.get("host", "")
         origin = headers.get("origin")
-        if _host_of(host) not in self._hosts:
+        if _parse_host(host) not in self._hosts:
             raise Refusal(
                 403,
                 "wrong-host",
@@ -177,13 +177,13 @@ def _route(scope: MutableMapping[str, Any]) -> str:
     return path[len(prefix) :] if path.startswith(f"{prefix}/") else path
 
 
-def _host_of(header: str) -> str:
+def _parse_host(header: str) -> str:
     name, bracket, _ = header.partition("]")
     return name.removeprefix("[") if bracket else header.partition(":")[0]
 
 
 async def _send_problem(refusal: Refusal, send: Send) -> None:
-    body = encoded(refusal.problem)
+    body = encode_problem(refusal.problem)
     headers = [
         (b"content-type", PROBLEM_JSON.encode()),
         (b"content-length", str(len(body)).encode()),

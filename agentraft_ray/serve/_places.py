@@ -55,7 +55,7 @@ def find_line(file: File, values: Sequence[str], row: Sequence[str], label: str)
         label: The field's name, which decides between lines that have the value. In a table,
             it is a header far from the row, and is ignored.
     """
-    lines = _lines_of(file)
+    lines = _extract_lines(file)
     own = _matches(lines, values)
     cells = [_matches(lines, [cell]) for cell in set(row)]
     scores = defaultdict[int, float](float)
@@ -103,12 +103,12 @@ def _spellings(value: str) -> Iterator[str]:
     lambda file: file.digest,
     condition=threading.Condition(),
 )
-def _lines_of(file: File) -> list[Line]:
+def _extract_lines(file: File) -> list[Line]:
     lines: list[Line] = []
     with open_pdf(content_of(file.whole), repr(file)) as document:
         for index, number in enumerate(page_numbers(file)):
             with document.locked_page(number - 1) as page:
-                lines += _joined(list(_pieces(page, index)))
+                lines += _join_pieces(list(_pieces(page, index)))
     return lines
 
 
@@ -130,7 +130,7 @@ def _pieces(page: Any, index: int) -> Iterator[Line]:
                 yield Line(index, box, found[0])
 
 
-def _joined(pieces: list[Line]) -> Iterator[Line]:
+def _join_pieces(pieces: list[Line]) -> Iterator[Line]:
     """Join the pieces of a page that are side by side, also if the text is turned sideways."""
     width, height = (sum(it.box[axis + 2] - it.box[axis] for it in pieces) for axis in (0, 1))
     along, across = (0, 1) if width >= height else (1, 0)

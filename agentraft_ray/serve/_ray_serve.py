@@ -25,9 +25,9 @@ from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import (
     ServeSettings,
+    load_tokens,
     reject_settings,
     require_tokens,
-    tokens_of,
     with_token,
 )
 
@@ -53,7 +53,7 @@ def deployment(load: Callable[[], tuple[ServeSettings, ClusterSettings]]) -> Any
         from ray import serve  # noqa: PLC0415
     settings, cluster_settings = load()
     expected = settings.model_fields_set | cluster_settings.model_fields_set
-    require_tokens(settings.host, tokens_of(settings))
+    require_tokens(settings.host, load_tokens(settings))
 
     def build() -> FastAPI:
         server, cluster = load()

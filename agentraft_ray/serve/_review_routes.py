@@ -25,8 +25,8 @@ from agentraft_ray.serve._form import (
     Form,
     FormChoice,
     FormField,
-    field_of,
-    form_of,
+    build_field,
+    build_form,
     with_differences,
 )
 from agentraft_ray.serve._routes import (
@@ -60,7 +60,7 @@ class _Selection(BaseModel):
     order: ReviewOrder = Field("oldest", description="`score` starts with the most suspect output.")
     after: str | None = Field(None, max_length=250, description="The cursor to start after.")
 
-    def allowed(self, principal: Principal) -> ReviewFilter:
+    def build_filter(self, principal: Principal) -> ReviewFilter:
         if self.pipeline:
             check_pipeline_access(principal, self.pipeline)
         pipelines = [self.pipeline] if self.pipeline else principal.pipelines
@@ -129,7 +129,7 @@ async def list_waits(
     query: Annotated[_Listing, Query()], services: Serving, principal: Reader, _: HeavySlot
 ) -> ReviewPage:
     """List the undecided waits of the pipelines that the client may use, oldest run first."""
-    wanted = query.allowed(principal)
+    wanted = query.build_filter(principal)
     return await services.client.reviews.page(wanted, limit=query.limit, after=query.after)
 
 
@@ -140,7 +140,7 @@ async def claim_next_wait(
     """Claim and return the first item that no other reviewer holds."""
     item = await services.client.reviews.claim_next(
         f"{principal.name} {posted.session}",
-        posted.allowed(principal),
+        posted.build_filter(principal),
         after=posted.after,
         max_chars=_TEXT_CHARS,
     )
@@ -219,22 +219,24 @@ async def undo_decision(
 async def _with_form(logs: RunLogs, item: ReviewItem, principal: Principal) -> FormItem:
     allowed = tuple(step for step in item.earlier_steps if principal.may_use(step.pipeline))
     item = replace(item, earlier_steps=allowed)
-    decided = tuple(field_of(Draft(one.value, ())) for one in item.decided)
-    return FormItem(**vars(_as_json(item)), form=await _form(logs, item), decided_fields=decided)
+    decided = tuple(build_field(Draft(one.value, ())) for one in item.decided)
+    return FormItem(
+        **vars(_as_json(item)), form=await _build_form(logs, item), decided_fields=decided
+    )
 
 
-async def _form(logs: RunLogs, item: ReviewItem) -> Form:
+async def _build_form(logs: RunLogs, item: ReviewItem) -> Form:
     run_id = item.wait.run_id
     if item.wait.about not in ("output", "failure"):
-        return await form_of(logs, run_id, None)
+        return await build_form(logs, run_id, None)
     run = await RunDecisions.read(logs, run_id)
     offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
     # Values that differ only in their class can be told apart only as whole candidates.
     if item.disputes and all(
         len({*map(equality_digest, one.values)}) == len(one.values) for one in item.disputes
     ):
-        return await form_of(logs, run_id, Draft(item.merged, item.disputes, offer.shape))
-    form = await form_of(logs, run_id, offer.draft._replace(disputes=()), offer.output)
+        return await build_form(logs, run_id, Draft(item.merged, item.disputes, offer.shape))
+    form = await build_form(logs, run_id, offer.draft._replace(disputes=()), offer.output)
     return await runtime_threads.run(_with_candidates, form, item, offer)
 
 
@@ -245,7 +247,7 @@ def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
     ):
         return form
     fields = [
-        field_of(Draft(one.output, (), offer.shape), offer.candidates[one.id])
+        build_field(Draft(one.output, (), offer.shape), offer.candidates[one.id])
         for one in item.candidates
     ]
     choices = tuple(

@@ -62,7 +62,7 @@ from agentraft_ray.serve._schemas import (
     StepRejection,
     Submission,
     Whoami,
-    problem_of,
+    build_problem,
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
@@ -240,7 +240,7 @@ async def frames(
                 return
             yield encode(item)
     except AgentRaftError as error:
-        yield frame("problem", problem_of(error).model_dump())
+        yield frame("problem", build_problem(error).model_dump())
     finally:
         tasks = [task for task in (next_item, closed) if task is not None]
         for task in tasks:
@@ -691,7 +691,7 @@ async def follow_run(
         and not [event async for event in services.client.events(run_id, known)]
     ):
         return Response(status_code=204)
-    return _streamed(services, services.client.follow(run_id, known), _event_frame)
+    return _stream_events(services, services.client.follow(run_id, known), _event_frame)
 
 
 @stream_router.get(
@@ -702,10 +702,10 @@ async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Respons
 
     After a disconnection, or if `is_partial` is true, list the runs again.
     """
-    return _streamed(services, services.client.change_feed.updates(), _update_frame)
+    return _stream_events(services, services.client.change_feed.updates(), _update_frame)
 
 
-def _streamed(
+def _stream_events(
     services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]
 ) -> Response:
     body = frames(source, encode, _HEARTBEAT_S, services.closing)

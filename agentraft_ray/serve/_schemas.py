@@ -51,8 +51,8 @@ __all__ = [
     "Submission",
     "WaitId",
     "Whoami",
-    "encoded",
-    "problem_of",
+    "build_problem",
+    "encode_problem",
     "problems",
 ]
 
@@ -116,7 +116,7 @@ class Refusal(Exception):
         self.headers = headers or {}
 
 
-def problem_of(error: AgentRaftError) -> Problem:
+def build_problem(error: AgentRaftError) -> Problem:
     """Convert an AgentRaft exception to a problem document with the matching HTTP status."""
     status, kind = next(
         (status, kind) for known, status, kind in _KINDS if isinstance(error, known)
@@ -124,7 +124,7 @@ def problem_of(error: AgentRaftError) -> Problem:
     return _problem(status, kind, str(error))
 
 
-def encoded(problem: Problem) -> bytes:
+def encode_problem(problem: Problem) -> bytes:
     """Serialize a problem document as JSON."""
     return json.dumps(problem.model_dump(), ensure_ascii=True).encode()
 

@@ -127,7 +127,7 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 
     async def main() -> None:
         with listening(settings.host, settings.port) as found:
-            async with _served(app, opening, found, handles_signals=True) as work:
+            async with _serve_until_stopped(app, opening, found, handles_signals=True) as work:
                 ready(ListenAddress(_url(settings.host, found), token))
                 await work
 
@@ -135,7 +135,7 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 
 
 @asynccontextmanager
-async def _served(
+async def _serve_until_stopped(
     app: FastAPI, opening: Opening, found: socket.socket, *, handles_signals: bool
 ) -> AsyncIterator[asyncio.Task[None]]:
     async with opening() as services, services.applying_decisions():

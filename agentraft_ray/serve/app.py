@@ -29,9 +29,15 @@ from agentraft_ray.serve._documents import document_router
 from agentraft_ray.serve._guard import RequestGuard
 from agentraft_ray.serve._review_routes import review_router
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
-from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
+from agentraft_ray.serve._schemas import (
+    PROBLEM_JSON,
+    Problem,
+    Refusal,
+    build_problem,
+    encode_problem,
+)
 from agentraft_ray.serve._services import Opening, local_services
-from agentraft_ray.serve.settings import ServeSettings, reject_settings, require_tokens, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, load_tokens, reject_settings, require_tokens
 
 __all__ = ["from_settings"]
 
@@ -69,7 +75,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
     Raises:
         InvalidConfig: No tokens are configured, or the tokens file cannot be read.
     """
-    tokens = tokens_of(settings)
+    tokens = load_tokens(settings)
     require_tokens(settings.host, tokens)
     if settings.proxy_token and settings.proxy_token not in tokens.names:
         raise InvalidConfig(
@@ -137,18 +143,18 @@ def _add_pages(app: FastAPI) -> None:
 
 def _add_errors(app: FastAPI) -> None:
     @app.exception_handler(Refusal)
-    async def refused(_: Request, error: Refusal) -> Response:
+    async def handle_refusal(_: Request, error: Refusal) -> Response:
         return _problem_response(error.problem, error.headers)
 
     @app.exception_handler(AgentRaftError)
-    async def agentraft_error(_: Request, error: AgentRaftError) -> Response:
-        problem = problem_of(error)
+    async def handle_agentraft_error(_: Request, error: AgentRaftError) -> Response:
+        problem = build_problem(error)
         if problem.status >= 500:
             _log.warning("a request failed: %s", error)
         return _problem_response(problem, {"retry-after": "1"} if problem.status == 503 else {})
 
     @app.exception_handler(RequestValidationError)
-    async def invalid(_: Request, error: RequestValidationError) -> Response:
+    async def handle_invalid(_: Request, error: RequestValidationError) -> Response:
         if isinstance(error.body, bytes):  # The body was not parsed as JSON.
             return _problem_response(
                 Refusal(
@@ -164,7 +170,7 @@ def _add_errors(app: FastAPI) -> None:
         return _problem_response(Refusal(422, "invalid", wrong[:2_000]).problem, {})
 
     @app.exception_handler(HTTPException)
-    async def http(_: Request, error: HTTPException) -> Response:
+    async def handle_http_error(_: Request, error: HTTPException) -> Response:
         kind = {404: "not-found", 405: "method"}.get(error.status_code, "request")
         detail = error.detail if isinstance(error.detail, str) else json.dumps(error.detail)
         return _problem_response(
@@ -172,7 +178,7 @@ def _add_errors(app: FastAPI) -> None:
         )
 
     @app.exception_handler(Exception)
-    async def unexpected(_: Request, error: Exception) -> Response:
+    async def handle_unexpected(_: Request, error: Exception) -> Response:
         _log.error("internal error in a request", exc_info=error)
         return _problem_response(
             Refusal(500, "unexpected", "internal error; the server's log has the details").problem,
@@ -181,4 +187,4 @@ def _add_errors(app: FastAPI) -> None:
 
 
 def _problem_response(problem: Problem, headers: dict[str, str]) -> Response:
-    return Response(encoded(problem), problem.status, headers, PROBLEM_JSON)
+    return Response(encode_problem(problem), problem.status, headers, PROBLEM_JSON)

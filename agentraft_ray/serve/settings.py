@@ -141,7 +141,7 @@ class ServeSettings(LayeredSettings):
         return given
 
 
-def tokens_of(settings: ServeSettings) -> Tokens:
+def load_tokens(settings: ServeSettings) -> Tokens:
     """Load the configured access tokens.
 
     Raises:
@@ -225,7 +225,7 @@ def with_token(settings: ServeSettings) -> tuple[ServeSettings, str]:
     Raises:
         InvalidConfig: The server has no tokens and does not listen on loopback.
     """
-    tokens = tokens_of(settings)
+    tokens = load_tokens(settings)
     if tokens or not is_loopback(settings.host):
         require_tokens(settings.host, tokens)
         return settings, ""

@@ -299,7 +299,7 @@ CORRECT, APPROVE = call("edit_input", "a", 30), call("approve_batch")
 BUGS |= {
     "retry_ignores_the_input": in_batch(
         "input",
-        (planner, "compared", lambda _: lambda entry, row: entry),
+        (planner, "record_input_change", lambda _: lambda entry, row: entry),
         UNPAID,
         call("edit_input", "a", 30, "retry"),
     ),
@@ -353,7 +353,7 @@ BUGS |= {
     ),
     "changed_step_kept": in_batch(
         "label",
-        (generations.Generations, "_changed_steps", returns_later(frozenset())),
+        (generations.Generations, "_find_changed_steps", returns_later(frozenset())),
         UNPAID,
         call("edit_code", "prompt", "retry"),
     ),

@@ -27,7 +27,7 @@ from agentraft_ray import (
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.serve._auth import Approval, new_token
-from agentraft_ray.serve._server import ListenAddress, _served, _url, listening
+from agentraft_ray.serve._server import ListenAddress, _serve_until_stopped, _url, listening
 from agentraft_ray.serve._services import LocalHost, Opening, Services
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, with_token
@@ -247,7 +247,7 @@ async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[Li
     settings, token = with_token(settings)
     app = create_app(settings, opening)
     with listening("127.0.0.1", 0) as found:
-        async with _served(app, opening, found, handles_signals=False):
+        async with _serve_until_stopped(app, opening, found, handles_signals=False):
             yield ListenAddress(_url("127.0.0.1", found), token)
 
 

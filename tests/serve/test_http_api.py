@@ -39,7 +39,7 @@ from agentraft_ray.serve._auth import (
 )
 from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
-from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
+from agentraft_ray.serve.settings import ServeSettings, load_tokens, with_token
 from agentraft_ray.verifier import CallableVerifier
 from tests.serve.served import (
     BOSS,
@@ -778,7 +778,7 @@ def test_token_is_generated_only_on_loopback() -> None:
         assert with_token(own) == (own, "")
     for host in ("127.0.0.1", "127.1.2.3", "::1", "[::1]", "localhost"):
         settings, secret = with_token(ServeSettings(host=host))
-        assert tokens_of(settings).find(secret) is not None
+        assert load_tokens(settings).find(secret) is not None
         assert secret != with_token(ServeSettings(host=host))[1]
     with pytest.raises(InvalidConfig, match="requires an access token"):
         # The caller would have no way to learn a generated token.
@@ -808,11 +808,11 @@ def test_read_tokens_parses_and_validates_lines(tmp_path: Any) -> None:
             new_token(name, scopes)
     file = tmp_path / "tokens"
     file.write_text(line)
-    assert len(tokens_of(ServeSettings(tokens_file=file))) == 1
+    assert len(load_tokens(ServeSettings(tokens_file=file))) == 1
     with pytest.raises(InvalidConfig, match="cannot be read"):
-        tokens_of(ServeSettings(tokens_file=tmp_path / "none"))
+        load_tokens(ServeSettings(tokens_file=tmp_path / "none"))
     with pytest.raises(InvalidConfig, match="not both"):
-        tokens_of(ServeSettings(tokens_file=file, tokens=SecretStr(line)))
+        load_tokens(ServeSettings(tokens_file=file, tokens=SecretStr(line)))
 
 
 def _reviewers(*names: str) -> tuple[dict[str, str], str]:

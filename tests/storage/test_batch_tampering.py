@@ -57,8 +57,8 @@ async def test_list_of_keys_spans_pages_and_writers() -> None:
 
     for table in (first, second) * 3:
         await table.transact(add)
-        assert await first.positions_of(["0", "new"]) == {"0": 0}
+        assert await first.find_positions(["0", "new"]) == {"0": 0}
     for key in ("255", "256", "768", "1151"):
         del store._tables["batch.rows"][f"k{key}"]
         with pytest.raises(LogCorrupted, match=f"k{key}"):
-            await first.positions_of([key])
+            await first.find_positions([key])

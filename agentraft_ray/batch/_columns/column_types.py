@@ -69,7 +69,7 @@ class ColumnType:
             "fixed" for a decimal whose type does not depend on its values.
         parts: The fields of a record, or the `ITEM` of a list.
         is_computed: Whether the value is a property of its record, and is not stored.
-        scale: The decimal places of the decimals that `fitted` has seen.
+        scale: The decimal places of the decimals that `fit` has seen.
         digits: Their digits before the point.
     """
 
@@ -109,7 +109,7 @@ class ColumnType:
         """True if this type or a nested type is "json"."""
         return self.name == "json" or any(part.is_untyped for part in self.parts.values())
 
-    def merged(self, new: ColumnType) -> ColumnType:
+    def merge(self, new: ColumnType) -> ColumnType:
         """Return a type that fits the values of both types."""
         names = {self.name, new.name}
         if self.name == "null" or "excluded" in names:
@@ -117,7 +117,7 @@ class ColumnType:
         if new.name == "null":
             return self
         if len(names) == 1:
-            parts = {key: self.parts.get(key, it).merged(it) for key, it in new.parts.items()}
+            parts = {key: self.parts.get(key, it).merge(it) for key, it in new.parts.items()}
             return replace(new, parts=self.parts | parts)
         if "decimal" in names and names <= {"decimal", "int", "float"}:
             return ColumnType("decimal")
@@ -130,7 +130,7 @@ class ColumnType:
         parts = {key: part.for_blocks() for key, part in self.parts.items()}
         return replace(self, name="fixed" if self.name == "decimal" else self.name, parts=parts)
 
-    def fitted(self, value: Any, source: Any, problems: set[str]) -> Any:
+    def fit(self, value: Any, source: Any, problems: set[str]) -> Any:
         """Return plain data as a cell. A part of another type becomes None.
 
         Args:
@@ -147,31 +147,31 @@ class ColumnType:
             fields = (
                 value if isinstance(value, dict) else dict(zip(self.parts, value, strict=False))
             )
-            return self._fitted_record(fields, source, problems)
+            return self._fit_record(fields, source, problems)
         if self.name == "list" and kind_of(value) == "list":
             items = items_of(value)
             sources = source if isinstance(source, list | tuple) else items
             pairs = zip(items, sources, strict=True)
-            return [self.parts[ITEM].fitted(*pair, problems) for pair in pairs]
+            return [self.parts[ITEM].fit(*pair, problems) for pair in pairs]
         with contextlib.suppress(ValueError, OverflowError):
-            return self._fitted_scalar(value, problems)
+            return self._fit_scalar(value, problems)
         problems.add(MISFIT)
         return None
 
-    def _fitted_record(self, fields: Mapping[Any, Any], source: Any, problems: set[str]) -> Any:
+    def _fit_record(self, fields: Mapping[Any, Any], source: Any, problems: set[str]) -> Any:
         cells = {}
         for key, part in self.shown.items():
             own = source.get(key) if isinstance(source, dict) else getattr(source, key, None)
             if part.is_computed and isinstance(source, dict) and key not in fields:
                 problems.add(_UNCOMPUTED)
             value = plain(own) if part.is_computed else fields.get(key)
-            cells[key] = part.fitted(value, own, problems)
+            cells[key] = part.fit(value, own, problems)
         others = {key: value for key, value in fields.items() if key not in self.parts}
         if any(value is not None for value in others.values()):
             problems.add(MISFIT)
         return cells | others  # Only JSON can show the others.
 
-    def _fitted_scalar(self, value: Any, problems: set[str]) -> Any:
+    def _fit_scalar(self, value: Any, problems: set[str]) -> Any:
         match self.name, SCALARS.get(type(value)):
             case "text", own if own in _WRITTEN_AS_TEXT:
                 return json_value(value)
@@ -185,19 +185,19 @@ class ColumnType:
                 self.digits = max(self.digits, number.adjusted() + 1)
                 return number
             case "fixed", "decimal" | "int" | "float" if Decimal(value).is_finite():
-                return _rounded(Decimal(str(value)), problems)
+                return _round_decimal(Decimal(str(value)), problems)
             case name, own if name == own and (name != "int" or -(2**63) <= value < 2**63):
                 return value
         raise ValueError(value)
 
-    def observed(self, cell: Any) -> ColumnType:
+    def infer_from(self, cell: Any) -> ColumnType:
         """Return this type with the types of a cell's values in the place of "json"."""
         if self.name == "json":
             return _type_of_value(cell)
         if self.name == "list":
             item = self.parts[ITEM]
-            return _list_of([item.observed(it) for it in cell or [None]])
-        parts = {key: part.observed(cell and cell[key]) for key, part in self.shown.items()}
+            return _build_list_type([item.infer_from(it) for it in cell or [None]])
+        parts = {key: part.infer_from(cell and cell[key]) for key, part in self.shown.items()}
         return ColumnType(self.name, parts)
 
     def columns(self, path: Path = ()) -> Iterator[tuple[Path, ColumnType]]:
@@ -215,11 +215,11 @@ class ColumnType:
                 yield (*outer, path)
                 yield from column.parts[ITEM].lists((*outer, path))
 
-    def exploded(self, path: Path) -> ColumnType:
+    def explode(self, path: Path) -> ColumnType:
         """Return this type with an item in the place of a list."""
         if not path:
             return self.parts[ITEM]
-        return replace(self, parts=self.parts | {path[0]: self.parts[path[0]].exploded(path[1:])})
+        return replace(self, parts=self.parts | {path[0]: self.parts[path[0]].explode(path[1:])})
 
     @property
     def _arrow_scale(self) -> int:
@@ -260,7 +260,7 @@ class ColumnType:
         )
 
 
-def _rounded(number: Decimal, problems: set[str]) -> Decimal:
+def _round_decimal(number: Decimal, problems: set[str]) -> Decimal:
     context = Context(prec=_BLOCK_DIGITS, rounding=ROUND_HALF_EVEN, traps=[])
     rounded = number.quantize(Decimal(f"1E-{_BLOCK_SCALE}"), context=context)
     if rounded.is_nan():
@@ -292,14 +292,14 @@ def cell_at(record: Any, path: Path) -> Any:
     return record
 
 
-def exploded_rows(record: Any, path: Path) -> list[Any]:
+def explode_record(record: Any, path: Path) -> list[Any]:
     """Return a copy of a record for each item of one of its lists, or one copy without an item."""
     if not path or record is None:
         return record or [None]
-    return [record | {path[0]: part} for part in exploded_rows(record[path[0]], path[1:])]
+    return [record | {path[0]: part} for part in explode_record(record[path[0]], path[1:])]
 
 
-def required(annotation: Any) -> Any:
+def strip_optional(annotation: Any) -> Any:
     """Return `X` for `X | None`."""
     annotation = bare(annotation)
     options = [argument for argument in typing.get_args(annotation) if argument is not type(None)]
@@ -309,7 +309,7 @@ def required(annotation: Any) -> Any:
 
 def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnType:
     """Return the column type for a Python type within the classes `outer`."""
-    kind = required(annotation)
+    kind = strip_optional(annotation)
     origin = typing.get_origin(kind)
     arguments = typing.get_args(kind)
     if origin in UNIONS and all(bare(member) in _NUMBERS for member in arguments):
@@ -361,7 +361,7 @@ def _type_of_value(value: Any) -> ColumnType:
     if value is None:
         return ColumnType("null")
     if kind_of(value) == "list":
-        return _list_of([*map(_type_of_value, value)])
+        return _build_list_type([*map(_type_of_value, value)])
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
         return _record({key: _type_of_value(item) for key, item in value.items()})
     is_huge = type(value) is int and abs(value) > 2**53  # A float column could not hold it.
@@ -376,13 +376,11 @@ def _record(parts: dict[str, ColumnType]) -> ColumnType:
 
 
 def _declared_list(item: ColumnType) -> ColumnType:
-    return item if item.name == "json" else _list_of([item])
+    return item if item.name == "json" else _build_list_type([item])
 
 
-def _list_of(items: Sequence[ColumnType]) -> ColumnType:
-    return ColumnType(
-        "list", {ITEM: functools.reduce(ColumnType.merged, items, ColumnType("null"))}
-    )
+def _build_list_type(items: Sequence[ColumnType]) -> ColumnType:
+    return ColumnType("list", {ITEM: functools.reduce(ColumnType.merge, items, ColumnType("null"))})
 
 
 def arrow() -> Any:

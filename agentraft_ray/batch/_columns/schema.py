@@ -25,9 +25,9 @@ from agentraft_ray.batch._columns.column_types import (
     Path,
     arrow,
     cell_at,
-    exploded_rows,
+    explode_record,
     plain,
-    required,
+    strip_optional,
     type_of_annotation,
     type_of_shape,
 )
@@ -40,9 +40,9 @@ __all__ = [
     "ResultRows",
     "arrow",
     "arrow_type",
-    "concatenated",
+    "concat_tables",
     "data_frame",
-    "merged",
+    "merge_columns",
     "scalar_kind",
     "split_into_columns",
     "union",
@@ -91,7 +91,7 @@ def union(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     if old and new and bool(_fields(old)) != bool(_fields(new)):
         old, new = (it if _fields(it) else {**it, _OTHER: it[_OUTPUT]} for it in (old, new))
     return dict(old) | {
-        name: str(parse(old.get(name, "null")).merged(parse(kind))) for name, kind in new.items()
+        name: str(parse(old.get(name, "null")).merge(parse(kind))) for name, kind in new.items()
     }
 
 
@@ -103,14 +103,14 @@ def split_into_columns(output: ColumnType) -> dict[str, str]:
     return {name: str(kind) for name, kind in types.items()}
 
 
-def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
+def merge_columns(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
     """Return output columns that fit both the earlier outputs and a new output type.
 
     Raises:
         InvalidConfig: A named tuple, which is stored without its field names, does not match the
             columns.
     """
-    output = required(declared.annotation)
+    output = strip_optional(declared.annotation)
     whole = type_of_shape(declared.shape) if declared.has_schema else type_of_annotation(output)
     new = split_into_columns(whole)
     columns = union(old, new)
@@ -148,7 +148,7 @@ class ResultColumns:
     """The columns that follow the input: the output, steps, status, reason and bookkeeping.
 
     Args:
-        outputs: The output columns of the batch, from `merged`.
+        outputs: The output columns of the batch, from `merge_columns`.
         version: The pipeline version that last ran the batch, or "" to mark no row as stale.
         is_block: Whether the table is one of several that must have the same schema.
     """
@@ -226,13 +226,13 @@ class ResultColumns:
     def _values(self, row: BatchRow, steps: Sequence[Any]) -> list[Any]:
         output = plain(row.output)
         problems = set[str]()
-        cell = self._output.fitted(output, row.output, problems)
+        cell = self._output.fit(output, row.output, problems)
         has_fields = self._output.name == "record"
         cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
         if self._other is not None:
             other = output if MISFIT in problems else None
             problems.discard(MISFIT)
-            cells.append(self._other.fitted(other, row.output, problems))
+            cells.append(self._other.fit(other, row.output, problems))
         notes = [row.reason, _OUTDATED if row.outdated else ""]
         version = row.pipeline_version or self._version
         if row.status == "succeeded" and self._version and not covers(self._version, version):
@@ -244,7 +244,7 @@ class ResultColumns:
             values += [output] if has_fields else []
         return values
 
-    def arranged(
+    def arrange(
         self,
         inputs: Collection[str],
         explode: str | None = None,
@@ -262,13 +262,13 @@ class ResultColumns:
         inferred = []
         for at, (name, kind) in enumerate(list(record.parts.items())[: self._outputs]):
             if examples and kind.is_untyped:
-                seen = (kind.observed(values[at]) for values in examples())
-                record.parts[name] = functools.reduce(ColumnType.merged, seen, kind.observed(None))
+                seen = (kind.infer_from(values[at]) for values in examples())
+                record.parts[name] = functools.reduce(ColumnType.merge, seen, kind.infer_from(None))
                 inferred.append(name)
         rows = ResultRows(record, inferred, explode)
         if examples and inferred:
             for values in examples():
-                rows.nested(values)  # This sizes the decimals of the new types.
+                rows.build_rows(values)  # This sizes the decimals of the new types.
         return rows
 
     def beside(
@@ -278,8 +278,8 @@ class ResultColumns:
         pa = arrow()
         is_arrow = isinstance(source, pa.Table)
         inputs = source.column_names if is_arrow else [*source, *source.index.names]
-        form = self.arranged(inputs, explode, (lambda: values) if explode else None)
-        rows = [(at, record) for at, own in enumerate(values) for record in form.nested(own)]
+        form = self.arrange(inputs, explode, (lambda: values) if explode else None)
+        rows = [(at, record) for at, own in enumerate(values) for record in form.build_rows(own)]
         if len(rows) > len(values):
             positions = [at for at, _ in rows]
             source = rows_at(source, positions) if is_arrow else source.take(positions)
@@ -288,7 +288,7 @@ class ResultColumns:
         if is_arrow:
             return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
         frame = source.copy()
-        for name, column in data_frame(form.trimmed(pa.table(arrays, schema=schema))).items():
+        for name, column in data_frame(form.trim_decimals(pa.table(arrays, schema=schema))).items():
             frame[name] = column.array
         return frame
 
@@ -317,7 +317,7 @@ class ResultRows:
                 f"({', '.join(lists) or 'which has none'}), got {explode!r}."
             )
         self._exploded = lists.get(explode or "", ())
-        self.type = functools.reduce(ColumnType.exploded, self._exploded, record)
+        self.type = functools.reduce(ColumnType.explode, self._exploded, record)
         self.columns: dict[str, tuple[Path, ColumnType]] = {}
         for path, kind in self.type.columns():
             name = ".".join(path)
@@ -325,20 +325,20 @@ class ResultRows:
                 name += "_"
             self.columns[name] = path, kind
 
-    def nested(self, values: Sequence[Any]) -> list[Record]:
+    def build_rows(self, values: Sequence[Any]) -> list[Record]:
         """Return the rows of the table for one row of the batch."""
         rows = [record := dict(zip(self._record.parts, values, strict=True))]
         for name in self._inferred:
-            record[name] = self._record.parts[name].fitted(record[name], None, set())
+            record[name] = self._record.parts[name].fit(record[name], None, set())
         for path in self._exploded:
-            rows = [inner for row in rows for inner in exploded_rows(row, path)]
+            rows = [inner for row in rows for inner in explode_record(row, path)]
         return rows
 
     def schema(self) -> Any:
         """Return the `pyarrow.Schema` of the flat columns."""
         return arrow().schema([(name, it.arrow_type()) for name, (_, it) in self.columns.items()])
 
-    def trimmed(self, table: Any) -> Any:
+    def trim_decimals(self, table: Any) -> Any:
         """Return an Arrow table whose decimals have only the places of the results, for display."""
         for name, (_, kind) in self.columns.items():
             if arrow().types.is_decimal(table[name].type):
@@ -392,7 +392,7 @@ def arrow_type(kind: str) -> Any:
     return ColumnType.parse(kind).arrow_type()
 
 
-def concatenated(tables: Sequence[Any]) -> Any:
+def concat_tables(tables: Sequence[Any]) -> Any:
     """Return one `pyarrow.Table` with the rows of several."""
     return arrow().concat_tables(tables)
 

@@ -23,7 +23,7 @@ from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._columns.column_types import cell_at
-from agentraft_ray.batch._columns.schema import concatenated
+from agentraft_ray.batch._columns.schema import concat_tables
 from agentraft_ray.batch._exporting.result_table import ResultTable
 from agentraft_ray.batch._reading.input_files import matches_glob
 from agentraft_ray.errors import InvalidConfig
@@ -37,8 +37,8 @@ __all__ = [
     "csv_cell",
     "input_urls",
     "is_workbook",
-    "replaced_names",
-    "resolved",
+    "list_replaced_names",
+    "resolve_location",
     "split_destination",
 ]
 
@@ -76,14 +76,14 @@ def is_workbook(destination: str | os.PathLike[str]) -> bool:
     return _suffix(destination) == ".xlsx"
 
 
-def resolved(location: str | os.PathLike[str]) -> str:
+def resolve_location(location: str | os.PathLike[str]) -> str:
     """Return the absolute form of a path or URL, without symbolic links."""
     return remote_url(os.fspath(location)) or os.path.realpath(open_location(location).url)
 
 
 def input_urls(source: object) -> tuple[str, ...]:
     """Return the absolute location of a batch's input, or nothing if it is not in files."""
-    return (resolved(source),) if isinstance(source, (str, os.PathLike)) else ()
+    return (resolve_location(source),) if isinstance(source, (str, os.PathLike)) else ()
 
 
 def check_destination(destination: str | os.PathLike[str], inputs: Iterable[str]) -> None:
@@ -127,14 +127,14 @@ def split_destination(destination: str | os.PathLike[str]) -> tuple[Location, st
     return open_location(folder or "/"), name
 
 
-def replaced_names(folder: Location, name: str) -> list[str]:
+def list_replaced_names(folder: Location, name: str) -> list[str]:
     """Return the names that an export replaces: its file, or all existing parts."""
     return [name] if name else [info.name for info in folder.files() if _PART.fullmatch(info.name)]
 
 
 def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     """Return True if an export would replace the input, or add files to it."""
-    written = PurePosixPath(resolved(destination))
+    written = PurePosixPath(resolve_location(destination))
     read = PurePosixPath(source)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
@@ -220,7 +220,7 @@ class Exporter:
 
     def _write_group(self) -> None:
         if self._group:
-            self._parquet.write_table(concatenated(self._group))
+            self._parquet.write_table(concat_tables(self._group))
             self._group = []
 
     def _end_file(self) -> None:
@@ -243,7 +243,7 @@ class Exporter:
 
     def commit(self) -> None:
         """Publish the finished files, and delete the remaining parts of an earlier export."""
-        earlier = replaced_names(self._location, self._name)
+        earlier = list_replaced_names(self._location, self._name)
         names = [self._name or f"part-{number:05}.parquet" for number in range(len(self._staged))]
         for name, path in zip(names, self._staged, strict=True):
             if self._is_local:

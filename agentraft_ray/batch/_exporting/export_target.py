@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.locations import Location, open_location
-from agentraft_ray.batch._exporting.export import replaced_names, split_destination
+from agentraft_ray.batch._exporting.export import list_replaced_names, split_destination
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head, Transaction, key_of
 from agentraft_ray.errors import InvalidConfig, StoreFull
 
@@ -34,7 +34,7 @@ class ExportTarget:
         self._overwrite = overwrite
         self._folder, self._name = split_destination(url)
 
-    def _field_of(self, digest: str) -> str:
+    def _field_name(self, digest: str) -> str:
         return f"export.{key_of(self._head.salt, digest)}"
 
     async def check(self) -> None:
@@ -42,12 +42,12 @@ class ExportTarget:
         if self._overwrite:
             return
         found = await runtime_threads.run(self._existing_digests)
-        fields = [*map(self._field_of, found.values())]
+        fields = [*map(self._field_name, found.values())]
         _, recorded = await self._table.read(fields)
         unknown = [
             name
             for name, digest in found.items()
-            if digest != _EMPTY and self._field_of(digest) not in recorded
+            if digest != _EMPTY and self._field_name(digest) not in recorded
         ]
         if unknown:
             raise InvalidConfig(
@@ -59,10 +59,10 @@ class ExportTarget:
     async def prepare(self, staged: Sequence[Path]) -> None:
         """Record the files that are about to be published, and `check` for the last time."""
         digests = [
-            await runtime_threads.run(_digest_of, open_location(path.parent), path.name)
+            await runtime_threads.run(_hash_file, open_location(path.parent), path.name)
             for path in staged
         ]
-        await self._record([*map(self._field_of, digests)])
+        await self._record([*map(self._field_name, digests)])
         await self.check()
 
     async def _record(self, fields: Sequence[str]) -> None:
@@ -78,13 +78,13 @@ class ExportTarget:
 
     def _existing_digests(self) -> dict[str, str]:
         found = {}
-        for name in replaced_names(self._folder, self._name):
+        for name in list_replaced_names(self._folder, self._name):
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                found[name] = _digest_of(self._folder, name)
+                found[name] = _hash_file(self._folder, name)
         return found
 
 
-def _digest_of(folder: Location, name: str) -> str:
+def _hash_file(folder: Location, name: str) -> str:
     digest = hashlib.sha256()
     start = 0
     while True:

@@ -15,17 +15,17 @@ from agentraft_ray.batch._rows.revisions import with_duplicate
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["entries_of_block", "entries_of_table", "selected", "with_columns"]
+__all__ = ["filter_table", "match_block_rows", "match_table_rows", "with_columns"]
 
 
-async def entries_of_table(
+async def match_table_rows(
     table: BatchTable, chunks: AsyncIterator[list[InputRow]]
 ) -> AsyncIterator[dict[int, Entry]]:
     """Yield the entries to show for the user's table by row number, in the order of the batch."""
     given = list[InputRow]()
     positions = list[int]()
     async for rows in chunks:
-        found = await table.positions_of([row.key for row in rows])
+        found = await table.find_positions([row.key for row in rows])
         given += [replace(row, task=None) for row in rows]
         positions += [found.get(row.key, -1) for row in rows]
     order = sorted(range(len(given)), key=positions.__getitem__)
@@ -33,10 +33,10 @@ async def entries_of_table(
         part = order[start : start + CHUNK_ROWS]
         entries = await table.entries([positions[at] for at in part if positions[at] >= 0])
         by_key = {entry.key: entry for entry in entries}
-        yield {at: _entry_of(given[at], by_key.get(given[at].key)) for at in part}
+        yield {at: _choose_entry(given[at], by_key.get(given[at].key)) for at in part}
 
 
-def _entry_of(given: InputRow, entry: Entry | None) -> Entry:
+def _choose_entry(given: InputRow, entry: Entry | None) -> Entry:
     """Return the entry to show for a row of the user's table, given the stored entry of its id."""
     if entry is not None and (entry.is_erased or entry.content == given.content):
         return entry
@@ -46,7 +46,7 @@ def _entry_of(given: InputRow, entry: Entry | None) -> Entry:
     return Entry(entry.position if entry else -1, given.id, given.key, b"", reason=reason)
 
 
-async def entries_of_block(
+async def match_block_rows(
     table: BatchTable, head: Head, placed: Sequence[tuple[InputRow, int]], job: str
 ) -> list[Entry]:
     """Return the entries to show for a block that has run, and record the duplicates of a job."""
@@ -101,7 +101,7 @@ def with_columns(source: Any, names: Collection[str]) -> Any:
     return source.select([name for name in source.column_names if name in names])
 
 
-def selected(source: Any, mask: Sequence[bool], inputs: Sequence[str] | None) -> Any:
+def filter_table(source: Any, mask: Sequence[bool], inputs: Sequence[str] | None) -> Any:
     """Return some rows of a pandas or Arrow table, with the columns `inputs` or else all."""
     if inputs is not None:
         known = [*source, *source.index.names] if is_frame(source) else source.column_names

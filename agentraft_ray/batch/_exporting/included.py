@@ -17,7 +17,7 @@ from agentraft_ray.checkpoint._log.run_log import FoldedLog, RunLogs
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
 
-__all__ = ["Included", "tasks_of_rows"]
+__all__ = ["Included", "read_row_tasks"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -63,7 +63,7 @@ class Included:
         """
         needs_logs = self._inputs is None or self._inputs or self._steps
         started = [entry for entry in entries if entry.has_run and needs_logs]
-        tasks = await tasks_of_rows(self._client.logs, table, started)
+        tasks = await read_row_tasks(self._client.logs, table, started)
         self._has_read |= bool(tasks)
         self._unstarted += sum(map(self._lacks_inputs, filter(_is_unstarted, entries)))
         for entry in started:
@@ -77,7 +77,7 @@ class Included:
         }
         outputs: list[Record] = []
         async for logs in self._client.logs.fold_many([*runs.values()]):
-            outputs += await asyncio.gather(*map(self._outputs, logs))
+            outputs += await asyncio.gather(*map(self._read_step_outputs, logs))
         steps = dict(zip(runs, outputs, strict=True))
         return [
             (
@@ -132,7 +132,7 @@ class Included:
         self._unseen["inputs"] -= cells.keys()
         return {name: cells.get(name) for name in self._inputs}
 
-    async def _outputs(self, log: FoldedLog) -> Record:
+    async def _read_step_outputs(self, log: FoldedLog) -> Record:
         state = log.state
         found = {}
         steps = {name: at for name in self._steps if (at := state.plan.index_of(name)) is not None}
@@ -168,7 +168,7 @@ def _result_run(table: BatchTable, entry: Entry) -> str:
     return table.run_id(entry, (entry.result or entry).generation)
 
 
-async def tasks_of_rows(
+async def read_row_tasks(
     logs: RunLogs, table: BatchTable, entries: Sequence[Entry]
 ) -> dict[int, TaskRecord]:
     """Return the task of each row's result or run by position, with its files' latest locations.
@@ -183,7 +183,7 @@ async def tasks_of_rows(
     found = {}
     for entry, task in tasks:
         latest = later.get(table.run_id(entry))
-        found[entry.position] = entry.located(
+        found[entry.position] = entry.relocate_files(
             latest if latest and latest.identity == task.identity else task
         )
     return found

@@ -24,7 +24,7 @@ from agentraft_ray.batch._columns.schema import (
     ResultRows,
     arrow,
     arrow_type,
-    concatenated,
+    concat_tables,
     data_frame,
 )
 from agentraft_ray.batch._reading.layout import Layout
@@ -122,7 +122,7 @@ class ResultTable:
         def examples() -> Iterator[list[Any]]:
             return (decode_output(row.results) for chunk in self._chunks() for row in chunk)
 
-        return self._results.arranged(
+        return self._results.arrange(
             self._inputs, self._explode, examples if self._infers_types else None
         )
 
@@ -136,7 +136,9 @@ class ResultTable:
             rows: list[Record] = []
             for encoded in chunk:
                 inputs = self._inputs | decode_output(encoded.cells)
-                rows += (inputs | row for row in self.form.nested(decode_output(encoded.results)))
+                rows += (
+                    inputs | row for row in self.form.build_rows(decode_output(encoded.results))
+                )
             yield rows
 
     def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
@@ -211,7 +213,7 @@ class ResultTable:
 
     def to_arrow(self) -> Any:
         """Return a `pyarrow.Table`."""
-        return concatenated(list(self.tables()) or [self.schema.empty_table()])
+        return concat_tables(list(self.tables()) or [self.schema.empty_table()])
 
     def to_pandas(self) -> Any:
         """Return a data frame with the dtypes and the index of the input."""
@@ -219,7 +221,7 @@ class ResultTable:
 
         table = self.to_arrow()
         layout = self._layout
-        frame = data_frame(self.form.trimmed(table))
+        frame = data_frame(self.form.trim_decimals(table))
         for name in self._inputs:
             if not table[name].null_count:
                 frame[name] = table[name].to_pandas()
@@ -233,7 +235,7 @@ class ResultTable:
                 row.rank if row.label is None else decode_output(row.label)
                 for chunk in self._chunks()
                 for row in chunk
-                for _ in self.form.nested(decode_output(row.results))
+                for _ in self.form.build_rows(decode_output(row.results))
             ]
         )
         if frame.index.nlevels != len(layout.index):

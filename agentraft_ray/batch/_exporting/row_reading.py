@@ -9,7 +9,7 @@ from typing import Any
 from agentraft_ray._protocol.records import Answers, TaskRecord
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._context import BatchContext
-from agentraft_ray.batch._exporting.included import tasks_of_rows
+from agentraft_ray.batch._exporting.included import read_row_tasks
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._rows.outcomes import read_output
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Result
@@ -17,7 +17,7 @@ from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["read_rows", "row_of"]
+__all__ = ["build_row", "read_rows"]
 
 
 async def read_rows(
@@ -27,20 +27,22 @@ async def read_rows(
     client = context.client
     compiled = context.compiled
     output_type = PastType(compiled.output_types[-1] if compiled else None)
-    tasks = await tasks_of_rows(client.logs, table, entries) if with_inputs else {}
+    tasks = await read_row_tasks(client.logs, table, entries) if with_inputs else {}
     results = [(entry, entry.result) for entry in entries]
     reads = [
-        _large_output(client, table, entry, it) for entry, it in results if it and not it.output
+        _read_large_output(client, table, entry, it)
+        for entry, it in results
+        if it and not it.output
     ]
     large = iter(await asyncio.gather(*reads))
     rows = []
     for entry, result in results:
         output = output_type.decode(result.output or next(large)) if result else None
-        rows.append(row_of(table, entry, output, tasks.get(entry.position)))
+        rows.append(build_row(table, entry, output, tasks.get(entry.position)))
     return rows
 
 
-def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
+def build_row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:
     """Return the public form of an entry, with its decoded output and the task of its run."""
     run_id = table.run_id(entry) if entry.has_run else None
     result = entry.result
@@ -72,7 +74,9 @@ def row_of(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None
     )
 
 
-async def _large_output(client: Client, table: BatchTable, entry: Entry, result: Result) -> bytes:
+async def _read_large_output(
+    client: Client, table: BatchTable, entry: Entry, result: Result
+) -> bytes:
     run_id = table.run_id(entry, result.generation)
     try:
         return await read_output(client, await client.logs.fold(run_id))

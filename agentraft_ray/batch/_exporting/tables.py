@@ -15,15 +15,15 @@ from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._exporting.export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._exporting.export_target import ExportTarget
 from agentraft_ray.batch._exporting.given_rows import (
-    entries_of_block,
-    entries_of_table,
-    selected,
+    filter_table,
+    match_block_rows,
+    match_table_rows,
     with_columns,
 )
 from agentraft_ray.batch._exporting.included import Included
 from agentraft_ray.batch._exporting.result_table import ResultTable, TableRow
 from agentraft_ray.batch._exporting.row_reading import read_rows
-from agentraft_ray.batch._planning.renames import keyed_chunks
+from agentraft_ray.batch._planning.renames import read_with_original_keys
 from agentraft_ray.batch._reading.input import BatchInput, InputRow
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.outcomes import refresh_rows
@@ -115,8 +115,8 @@ async def join_results(context: BatchContext, selection: Selection, view: TableV
     await refresh_rows(context.client, table)
     found = dict[int, list[Any]]()
     with context.show_progress("Reading the results", len(source)) as advance:
-        chunks = keyed_chunks(await context.open_input(source, head), table, head)
-        async for entries in entries_of_table(table, chunks):
+        chunks = read_with_original_keys(await context.open_input(source, head), table, head)
+        async for entries in match_table_rows(table, chunks):
             shown = {at: it for at, it in entries.items() if await selection.matches(it)}
             rows = await read_rows(context, table, [*shown.values()])
             steps = [steps for _, steps in await included.read(table, [*shown.values()])]
@@ -126,7 +126,7 @@ async def join_results(context: BatchContext, selection: Selection, view: TableV
     is_selected = [at in found for at in range(len(source))]
     included.finish()
     columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
-    return columns.beside(selected(source, is_selected, view.inputs), values, view.explode)
+    return columns.beside(filter_table(source, is_selected, view.inputs), values, view.explode)
 
 
 async def build_block_table(
@@ -144,7 +144,7 @@ async def build_block_table(
     columns = ResultColumns(
         head.columns, version=head.version, bookkeeping=bookkeeping, is_block=True
     )
-    entries = await entries_of_block(table, head, placed, job)
+    entries = await match_block_rows(table, head, placed, job)
     found = await read_rows(context, table, entries)
     if isinstance(rows, arrow().Table):
         kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
@@ -166,7 +166,7 @@ async def read_schema(context: BatchContext, table: BatchTable, *, bookkeeping: 
         context.configure(head, context.coordinator)
     inputs = (await Layout.read(table)).kinds
     columns = ResultColumns(columns_in_use(head), bookkeeping=bookkeeping, is_block=True)
-    return columns.arranged(inputs).schema()
+    return columns.arrange(inputs).schema()
 
 
 async def open_destination(

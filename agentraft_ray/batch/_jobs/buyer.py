@@ -13,11 +13,11 @@ from agentraft_ray._providers.prices import PriceTable
 from agentraft_ray._providers.prompt_request import PromptRequest, text_of
 from agentraft_ray._util.outages import FINAL_FAULTS
 from agentraft_ray._values.file import File
-from agentraft_ray.batch._jobs.collector import JobCollector, booked_reply
+from agentraft_ray.batch._jobs.collector import JobCollector, price_reply
 from agentraft_ray.batch._jobs.draft import JobDraft, Order
 from agentraft_ray.batch._jobs.faults import Patience, provider_fault
 from agentraft_ray.batch._jobs.ledger import JobLedger
-from agentraft_ray.batch._jobs.quoting import JobQuote, job_config, quote_of
+from agentraft_ray.batch._jobs.quoting import JobQuote, job_config, quote_request
 from agentraft_ray.batch._jobs.scratch import ScratchList
 from agentraft_ray.batch._jobs.steps import FirstRequest
 from agentraft_ray.errors import AgentRaftError
@@ -66,12 +66,12 @@ class Buyer:
         """Return a request for the job, or None if it should be live."""
         config = self._config
         try:
-            user = await self._content(prompt)
+            user = await self._load_content(prompt)
         except AgentRaftError:  # The row's run reports the problem with its file.
             return None
-        return quote_of(config, prompt.system, user, self._prices)
+        return quote_request(config, prompt.system, user, self._prices)
 
-    async def _content(self, prompt: PromptRequest) -> Content:
+    async def _load_content(self, prompt: PromptRequest) -> Content:
         if not any(isinstance(part, File) for part in prompt.parts):
             return text_of(prompt.parts)
         loader = loop_connections().files[self._config.traits_key]
@@ -93,7 +93,7 @@ class Buyer:
         config = self._config
         while True:
             try:
-                user = await self._content(prompt)
+                user = await self._load_content(prompt)
                 reply = await self._collector.clients.send_live(config, prompt.system, user)
                 break
             except Exception as error:  # noqa: BLE001 - an SDK may raise anything
@@ -106,7 +106,7 @@ class Buyer:
         self._patience.reset()
         if reply is not None:
             self._accepted_limit = config.max_tokens
-            text, cost = booked_reply(config, reply, self._prices, in_job=False)
+            text, cost = price_reply(config, reply, self._prices, in_job=False)
             request = self.request
             bought = PrepaidReply(
                 step=request.step,

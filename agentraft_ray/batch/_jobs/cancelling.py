@@ -24,7 +24,7 @@ async def cancel_unwanted(
     client: Client, table: BatchTable, servers: Sequence[ProviderConfig]
 ) -> None:
     """Cancel and book such jobs, or let the batch's driver do so. Warn about any that remain."""
-    if not _unwanted(await table.head()):
+    if not _list_unwanted_jobs(await table.head()):
         return
     timeout_s = _provider_jobs.CANCEL_TIMEOUT_S
     async with Owner(client.store, client.lease_ttl_s, "batch-jobs-") as owner:
@@ -33,12 +33,14 @@ async def cancel_unwanted(
         with contextlib.suppress(TimeoutError, JobsStoppedError):
             async with contextlib.aclosing(jobs.clients), asyncio.timeout(timeout_s):
                 while not await ledger.acquire():
-                    if not _unwanted(await table.head()):
+                    if not _list_unwanted_jobs(await table.head()):
                         return
                     await asyncio.sleep(collector.TICK_S)
-                await jobs.until(lambda head: not _unwanted(head), may_pause=False)
+                await jobs.advance_until(
+                    lambda head: not _list_unwanted_jobs(head), may_pause=False
+                )
     head = await table.head()
-    for job in map(head.jobs.__getitem__, _unwanted(head)):
+    for job in map(head.jobs.__getitem__, _list_unwanted_jobs(head)):
         _log.warning(
             "Batch %s: The %s %s. Cancel the batch again later, with the provider's key, to book "
             "the job's cost and delete its copies.",
@@ -48,5 +50,5 @@ async def cancel_unwanted(
         )
 
 
-def _unwanted(head: Head) -> list[str]:
+def _list_unwanted_jobs(head: Head) -> list[str]:
     return [token for token in head.jobs if token not in head.awaited]

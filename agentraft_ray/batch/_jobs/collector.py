@@ -31,7 +31,7 @@ from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Head
 from agentraft_ray.client._provider_jobs import config_for, name_of
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["JobCollector", "booked_reply", "line_id"]
+__all__ = ["JobCollector", "line_id", "price_reply"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -54,7 +54,7 @@ def _delay_after(waited_s: float) -> float:
     return min(_MAX_POLL_S, max(_MIN_POLL_S, waited_s / 10))
 
 
-def booked_reply(
+def price_reply(
     config: ProviderConfig, reply: Completion, prices: PriceTable, *, in_job: bool = True
 ) -> tuple[str | None, Cost]:
     """Return the text of a reply, or None if it is incomplete, and its cost."""
@@ -96,7 +96,9 @@ class JobCollector:
         self._due_at: dict[str, float] = {}
         self._absent_since: dict[str, float] = {}
 
-    async def until(self, is_done: Callable[[Head], bool], *, may_pause: bool = True) -> Head:
+    async def advance_until(
+        self, is_done: Callable[[Head], bool], *, may_pause: bool = True
+    ) -> Head:
         """Advance the jobs until a condition holds. Raises JobsStoppedError at a pause."""
         while True:
             head = await self._ledger.table.head()
@@ -111,14 +113,14 @@ class JobCollector:
             if not due:
                 await asyncio.sleep(TICK_S)
 
-    async def unpaused_head(self) -> Head:
+    async def read_head_unless_paused(self) -> Head:
         """Return the batch's head, or raise JobsStoppedError if the batch is paused."""
-        return await self.until(lambda _: True)
+        return await self.advance_until(lambda _: True)
 
     async def back_off(self, waited_s: float) -> None:
         """Advance the jobs until a call that has failed for so long should be repeated."""
         due_at = time.monotonic() + _delay_after(waited_s)
-        await self.until(lambda _: time.monotonic() >= due_at)
+        await self.advance_until(lambda _: time.monotonic() >= due_at)
 
     def _is_due(self, token: str) -> bool:
         return time.monotonic() >= self._due_at.get(token, 0.0)
@@ -216,10 +218,10 @@ class JobCollector:
                 error = line.error
             if line.reply is None and not line.is_invalid:
                 continue
-            text, cost = booked_reply(config, line.reply, prices) if line.reply else (None, FREE)
+            text, cost = price_reply(config, line.reply, prices) if line.reply else (None, FREE)
             total += Amount.of(cost)
             invalid += line.is_invalid
-            if (position := _position_in(line.id, token, head.size)) is not None:
+            if (position := _parse_position(line.id, token, head.size)) is not None:
                 replies[position] = (text, cost)
             if len(replies) >= CHUNK_ROWS:
                 await self._ledger.deliver(token, replies)
@@ -228,7 +230,7 @@ class JobCollector:
         await self._ledger.collect(token, total, invalid=invalid, error=error)
 
 
-def _position_in(line: str, token: str, size: int) -> int | None:
+def _parse_position(line: str, token: str, size: int) -> int | None:
     own, _, position = line.partition("-")
     is_valid = own == token and position.isdecimal() and int(position) < size
     return int(position) if is_valid else None

@@ -120,7 +120,9 @@ class JobDraft:
         config = self._request.config
         if refusal.kind == "queue" and running:
             self.has_queued = True
-            await self._collector.until(lambda head: _running(head, config.provider) < running)
+            await self._collector.advance_until(
+                lambda head: _running(head, config.provider) < running
+            )
         elif refusal.kind != "fault" and size > 1:
             self._max_requests = size // 2
         else:
@@ -133,7 +135,7 @@ class JobDraft:
         """Create one job, and wait until it is known whether the provider has taken it."""
         config = self._request.config
         collector = self._collector
-        await collector.unpaused_head()
+        await collector.read_head_unless_paused()
         token = await self._record(numbers)
         lines = ((line_id(token, self._orders[at].position), self._bodies[at]) for at in numbers)
         fault = VerifierFault(FaultKind.SERVER_ERROR, "The job was not created.", config.endpoint)
@@ -145,7 +147,9 @@ class JobDraft:
                 await self._ledger.collect(token)
         else:
             await self._note_id(token, job_id)
-        await collector.until(lambda head: token in collector.accepted or token not in head.jobs)
+        await collector.advance_until(
+            lambda head: token in collector.accepted or token not in head.jobs
+        )
         if token in collector.accepted:
             return None
         if (message := collector.refusals.pop(token, None)) is not None:

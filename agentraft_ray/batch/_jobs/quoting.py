@@ -19,7 +19,7 @@ from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["JobQuote", "count_longest_output", "job_config", "quote_of"]
+__all__ = ["JobQuote", "count_longest_output", "job_config", "quote_request"]
 
 _MIN_LIMIT = 64
 
@@ -55,7 +55,9 @@ def job_config(request: FirstRequest, longest: int, *, has_budget: bool) -> Prov
     return replace(config, max_tokens=limit.tokens)
 
 
-def quote_of(config: ProviderConfig, system: str, user: Content, prices: PriceTable) -> JobQuote:
+def quote_request(
+    config: ProviderConfig, system: str, user: Content, prices: PriceTable
+) -> JobQuote:
     """Return a request and its cost, if its prompt is dense and its reply reaches the limit."""
     text = system + text_in(user) + config.reply.schema_json
     tokens = len(text.encode(errors="replace")) // MIN_BYTES_PER_TOKEN + attached_tokens(user)

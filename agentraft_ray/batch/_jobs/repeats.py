@@ -48,13 +48,13 @@ class NextRuns:
             if row.task is None:
                 return None
             return NextRun(self._table.run_id(entry), row.task, self._steps)
-        steps = await self._repeated_steps(entry)
-        task = await self._task_of(entry) if steps else None
+        steps = await self._find_repeated_steps(entry)
+        task = await self._read_task(entry) if steps else None
         if task is None:
             return None
         return NextRun(self._table.run_id(entry, entry.generation + 1), task, steps)
 
-    async def _repeated_steps(self, entry: Entry) -> frozenset[str]:
+    async def _find_repeated_steps(self, entry: Entry) -> frozenset[str]:
         redo = entry.redo
         assert redo is not None
         # A reviewer's note changes the prompt, and effects may keep the row from running again.
@@ -64,7 +64,7 @@ class NextRuns:
             return self._steps
         if redo.status != "succeeded":  # The run may be reopened, with its hints.
             return frozenset()
-        steps = await self._edited_since(entry.version)
+        steps = await self._find_edited_steps(entry.version)
         plan = self._version.plan
         if redo.step in self._steps:
             votes = plan.step(plan.require_index(redo.step, "")).votes
@@ -72,10 +72,10 @@ class NextRuns:
                 return steps | {redo.step}
         return steps
 
-    async def _edited_since(self, version: str) -> frozenset[str]:
+    async def _find_edited_steps(self, version: str) -> frozenset[str]:
         """Return the steps whose first requests a row of this version repeats."""
         if version not in self._edited:
-            edited = await self._version.changed_work(self._table, version)
+            edited = await self._version.find_changed_work(self._table, version)
             old = await PipelineVersion.read(self._table, version)
             before = {step.name: step for step in old.plan.spec.block} if old else {}
             self._edited[version] = self._steps.intersection(
@@ -85,7 +85,7 @@ class NextRuns:
             )
         return self._edited[version]
 
-    async def _task_of(self, entry: Entry) -> TaskRecord | None:
+    async def _read_task(self, entry: Entry) -> TaskRecord | None:
         if entry.correction is not None:
             return entry.correction.task
         try:

@@ -109,7 +109,9 @@ class PurchaseRound:
             quote = await need.buyer.quote(need.prompt)
             if quote is not None and self._is_allowed(quote):
                 quoted.append((need, quote))
-        reserved = self._reserved + self._reserve_for(row.entry, [quote for _, quote in quoted])
+        reserved = self._reserved + self._estimate_reserve(
+            row.entry, [quote for _, quote in quoted]
+        )
         if quoted and shortfall(self._limits, FREE, reserved):
             return False
         self._reserved = reserved
@@ -129,7 +131,7 @@ class PurchaseRound:
         prompt = Cost(quote.live.input_tokens, 0.0)
         return self._row_budget is None or shortfall(self._row_budget, FREE, prompt) is None
 
-    def _reserve_for(self, entry: Entry, quotes: Sequence[JobQuote]) -> Cost:
+    def _estimate_reserve(self, entry: Entry, quotes: Sequence[JobQuote]) -> Cost:
         """Return the cost of a row's orders, plus whatever else the largest row has needed."""
         paid = sum((reply.cost for reply in entry.replies), FREE)
         live = sum((quote.live for quote in quotes), paid)

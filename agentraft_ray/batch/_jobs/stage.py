@@ -92,11 +92,11 @@ class JobStage:
                 self._buyers.append(Buyer(request, bodies, *shared))
             try:
                 await self._acquire()
-                blocks = self._queued_then(blocks)
+                blocks = self._prepend_queued(blocks)
                 if (await self._table.head()).prepaid != NOTHING:
-                    blocks = self._paid_first(blocks, unpaid)
+                    blocks = self._yield_paid_rows_first(blocks, unpaid)
                 await self._run_rounds(blocks, waiting, drain)
-                await self._collector.until(lambda head: not head.jobs)
+                await self._collector.advance_until(lambda head: not head.jobs)
             except JobsStoppedError as stop:
                 if reasons := stop.args:
                     await self._table.change_head(lambda head: pause(head, "blocked", *reasons))
@@ -116,27 +116,27 @@ class JobStage:
             is_known = all(job.state == "running" for job in head.jobs.values())
             return is_known and obsolete.isdisjoint(head.jobs)
 
-        self._has_bought = bool((await self._collector.until(is_settled)).jobs)
+        self._has_bought = bool((await self._collector.advance_until(is_settled)).jobs)
 
-    async def _queued_then(self, blocks: _Blocks) -> _Blocks:
+    async def _prepend_queued(self, blocks: _Blocks) -> _Blocks:
         async for entries in self._table.scan(["pending"]):
             yield [RowTask(it) for it in entries if it.has_run and it.left_as is None]
         async for block in blocks:
             yield block
 
-    async def _paid_first(self, blocks: _Blocks, unpaid: ScratchList) -> _Blocks:
+    async def _yield_paid_rows_first(self, blocks: _Blocks, unpaid: ScratchList) -> _Blocks:
         """Yield the rows that have ordered all their replies before the others.
 
         Otherwise they would wait for the jobs of newer rows, or for a budget that they hold.
         """
         async for block in blocks:
-            ordered = await self._needs_of([row for row in block if row.entry.replies])
+            ordered = await self._collect_needs([row for row in block if row.entry.replies])
             paid = {row.entry.position for row in ordered if not row.needs}
             paid.update(row.entry.position for row in block if row.entry.status != "pending")
-            unpaid.append(_encoded([row for row in block if row.entry.position not in paid]))
+            unpaid.append(_encode_rows([row for row in block if row.entry.position not in paid]))
             yield [row for row in block if row.entry.position in paid]
         # A job that has lost all its rows must release its reserve.
-        await self._collector.until(lambda head: head.jobs.keys() <= head.awaited.keys())
+        await self._collector.advance_until(lambda head: head.jobs.keys() <= head.awaited.keys())
         for data in unpaid:
             yield _decode_rows(data)
 
@@ -150,17 +150,19 @@ class JobStage:
     def _hold(self, count: int, waiting: ScratchList) -> None:
         """Move the next rows to chunks, in which earlier orders do not wait for new ones."""
         for _, rows in itertools.groupby(self._unread[:count], lambda row: bool(row.entry.replies)):
-            waiting.append(_encoded(list(rows)))
+            waiting.append(_encode_rows(list(rows)))
         del self._unread[:count]
 
     async def _run_rounds(self, blocks: _Blocks, waiting: ScratchList, drain: _Drain) -> None:
         while await self._peek(blocks, 1):
             await drain()
             await self._table.change_head(self._judge_first_rows)
-            head = await self._collector.unpaused_head()
+            head = await self._collector.read_head_unless_paused()
             if count := self._live_rows(head):
                 rows = await self._peek(blocks, count)
-                needs = await self._needs_of(rows)  # This withdraws the orders of another version.
+                needs = await self._collect_needs(
+                    rows
+                )  # This withdraws the orders of another version.
                 if head.settings.provider_jobs:
                     self._trial.note_pending(needs)
                 self._hold(len(rows), waiting)
@@ -192,14 +194,14 @@ class JobStage:
 
     async def _buy(self, head: Head, blocks: _Blocks, waiting: ScratchList, drain: _Drain) -> None:
         await load_catalogue()
-        longest = count_longest_output(await self._ended_rows())
+        longest = count_longest_output(await self._sample_ended_rows())
         for buyer in self._buyers:
             buyer.prepare(longest, has_budget=head.has_budget)
         orders = PurchaseRound(
             self._table.name, head, self._buyers, self._compiled.plan.policies.budget
         )
         while not orders.is_full and (rows := await self._peek(blocks, CHUNK_ROWS)):
-            needs = await self._needs_of(rows)
+            needs = await self._collect_needs(rows)
             await self._trial.read_costs()
             self._trial.note_pending(needs)
             positions = self._trial.select_rows()
@@ -218,7 +220,7 @@ class JobStage:
         self._unread = [row for row in self._unread if row.entry.position not in positions]
         await self._start_rows(rows)
 
-    async def _ended_rows(self) -> list[Entry]:
+    async def _sample_ended_rows(self) -> list[Entry]:
         """Return some rows that show how long the replies of this version are."""
         if self._latest:
             return await self._table.entries(self._latest)
@@ -227,9 +229,9 @@ class JobStage:
                 return own
         return []
 
-    async def _needs_of(self, rows: Sequence[RowTask]) -> list[RowNeeds]:
+    async def _collect_needs(self, rows: Sequence[RowTask]) -> list[RowNeeds]:
         """Return the requests that rows have not ordered, and withdraw their outdated orders."""
-        head = await self._collector.unpaused_head()
+        head = await self._collector.read_head_unless_paused()
         entries = await self._table.entries([row.entry.position for row in rows])
         found = []
         outdated = {}
@@ -281,8 +283,8 @@ class JobStage:
         self._trial.note_started(self._latest)
 
     async def _await_replies(self, entries: Sequence[Entry]) -> None:
-        await self._collector.until(lambda head: not any(map(head.awaited_by, entries)))
+        await self._collector.advance_until(lambda head: not any(map(head.awaited_by, entries)))
 
 
-def _encoded(rows: Sequence[RowTask]) -> bytes:
+def _encode_rows(rows: Sequence[RowTask]) -> bytes:
     return msgpack.encode([RowTask(replace(entry, replies=()), task) for entry, task in rows])

@@ -133,7 +133,7 @@ class Forecaster:
             sizes = [row.size for row in rows]
             with_jobs = extrapolate(list(map(Point, sizes, costs.price_with_jobs(rows))), inputs)
         chosen = with_jobs if settings.provider_jobs else usd
-        spent = self._spent(head, job_sources(compiled))
+        spent = self._compute_budget_use(head, job_sources(compiled))
         shortfalls = (
             _shortfall(_dollars, chosen, settings.budget_usd, spent.usd_at_least),
             _shortfall(_tokens, tokens, settings.budget_tokens, spent.tokens),
@@ -154,7 +154,7 @@ class Forecaster:
             shortfall=" ".join(filter(None, shortfalls)),
         )
 
-    def _spent(self, head: Head, sources: set[bytes]) -> Amount:
+    def _compute_budget_use(self, head: Head, sources: set[bytes]) -> Amount:
         """Return the budget's use, without the orders and replies that the forecast includes."""
         ordered = (job.reserved for job in head.jobs.values() if job.is_open)
         usable = (amount for source, amount in self._bought.items() if source in sources)

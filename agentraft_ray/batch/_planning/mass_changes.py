@@ -11,18 +11,18 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._planning.plan import Risk, dropped_warning, reject
+from agentraft_ray.batch._planning.plan import Risk, describe_dropped_columns, reject
 from agentraft_ray.batch._reading.dropped_columns import (
     DroppedColumns,
-    cells_of,
     differing_columns,
-    stored_tasks,
+    encode_cells,
+    read_stored_tasks,
 )
 from agentraft_ray.batch._reading.input import InputRow, is_content_id
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["BlockComparison", "ChangeCounter", "spread_rows"]
+__all__ = ["BlockComparison", "ChangeCounter", "sample_evenly"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -45,7 +45,7 @@ def _is_time(value: object) -> bool:
     return isinstance(value, dt.date) or (isinstance(value, str) and bool(_TIME.fullmatch(value)))
 
 
-async def spread_rows(table: BatchTable, size: int) -> list[Entry]:
+async def sample_evenly(table: BatchTable, size: int) -> list[Entry]:
     """Return a sample of evenly spaced rows among the first `size` rows."""
     count = min(size, _SAMPLE_ROWS)
     return await table.read_available([number * size // count for number in range(count)])
@@ -82,7 +82,7 @@ class _Sample:
 
     @staticmethod
     def _hashes(task: TaskRecord) -> dict[str, int]:
-        return {name: hash(cell) for name, cell in cells_of(task).items()}
+        return {name: hash(cell) for name, cell in encode_cells(task).items()}
 
     def _identity(self, cells: dict[str, int]) -> tuple[int | None, ...]:
         return tuple(map(cells.get, self._identifying))
@@ -147,42 +147,44 @@ class ChangeCounter:
             if row.task is not None and len(self._examples) < _SAMPLE_ROWS:
                 self._examples.append((entry, row.task))
 
-    async def plan_stops(
+    async def find_plan_stops(
         self, added: int, new_rows: AsyncIterator[list[InputRow]], *, is_partial: bool
     ) -> dict[Risk, str]:
         """Return the reason, if any, to stop a plan whose rows have all been counted."""
         replaced = 0 if is_partial and self._has_id_column else min(added, self._missing)
         if replaced and _is_most(self._changed + replaced, self._finished):
-            sample = await self._sampled()
+            sample = await self._read_sample()
             async for rows in new_rows:
                 sample.add_new(rows)
             if is_partial:  # The rows of a daily partition are new, and replace no row.
                 replaced = min(replaced, sample.returned)
-        return await self._stops(replaced, self._finished)
+        return await self._find_stops(replaced, self._finished)
 
-    async def block_stops(self, new_rows: Sequence[InputRow]) -> dict[Risk, str]:
+    async def find_block_stops(self, new_rows: Sequence[InputRow]) -> dict[Risk, str]:
         """Return the reason, if any, to stop after the blocks that have been counted so far."""
         replaced = 0
         if not self._has_id_column:
             self._new += sum(is_content_id(row.id) for row in new_rows)
         if self._new > _HANDFUL:
-            sample = await self._sampled()
+            sample = await self._read_sample()
             sample.add_new(new_rows)
             if _is_most(sample.returned, min(self._new, sample.total)):
                 replaced = min(sample.returned, self._new)
-        return await self._stops(replaced, self._finished + replaced)
+        return await self._find_stops(replaced, self._finished + replaced)
 
-    async def _sampled(self) -> _Sample:
+    async def _read_sample(self) -> _Sample:
         if self._sample is None:
-            entries = await spread_rows(self._table, self._known)
+            entries = await sample_evenly(self._table, self._known)
             finished = [entry for entry in entries if _is_finished(entry) and not entry.is_gone]
-            tasks = await stored_tasks(self._logs, self._table, finished)
+            tasks = await read_stored_tasks(self._logs, self._table, finished)
             self._sample = _Sample(tasks.values(), self._known / max(1, len(entries)))
         return self._sample
 
-    async def _differing_columns(self) -> list[str]:
+    async def _find_differing_columns(self) -> list[str]:
         """Return the columns that differ in the changed rows, the most frequent first."""
-        tasks = await stored_tasks(self._logs, self._table, [entry for entry, _ in self._examples])
+        tasks = await read_stored_tasks(
+            self._logs, self._table, [entry for entry, _ in self._examples]
+        )
         counts = Counter[str]()
         for entry, new in self._examples:
             if old := tasks.get(entry.position):
@@ -190,14 +192,14 @@ class ChangeCounter:
                 counts.update(sorted(differing_columns(entry, old, new) | goal))
         return [f"{name!r:.100} ({count / len(tasks):.0%})" for name, count in counts.most_common()]
 
-    async def _stops(self, replaced: int, finished: int) -> dict[Risk, str]:
+    async def _find_stops(self, replaced: int, finished: int) -> dict[Risk, str]:
         count = self._changed + replaced
         if not _is_most(count, finished):
             return {}
         if replaced > self._changed:
-            names = [f"{name!r:.100}" for name in (await self._sampled()).differing_columns()]
+            names = [f"{name!r:.100}" for name in (await self._read_sample()).differing_columns()]
         else:
-            names = await self._differing_columns()
+            names = await self._find_differing_columns()
         event = "have changed or are replaced by new rows" if replaced else "have changed"
         text = f"{count:,} of {finished:,} finished rows {event}, and would be paid for again. "
         if names:
@@ -223,17 +225,17 @@ class BlockComparison:
         self._reported: set[str] = set()
         self._lock = asyncio.Lock()
 
-    async def checked(
+    async def check_chunks(
         self, chunks: AsyncIterator[list[InputRow]], allow: frozenset[Risk]
     ) -> AsyncIterator[list[InputRow]]:
         """Yield the chunks of a block with each row's `Narrowing`, or raise PlanRejected."""
         async for rows in chunks:
             by_key = {row.key: row for row in rows}
-            positions = await self._table.positions_of([*by_key])
+            positions = await self._table.find_positions([*by_key])
             entries = await self._table.entries(
                 [at for at in positions.values() if at < self._known]
             )
-            narrowed = await self._dropped.narrowed([(it, by_key[it.key]) for it in entries])
+            narrowed = await self._dropped.find_narrowed([(it, by_key[it.key]) for it in entries])
             by_key |= {row.key: row for row in narrowed.values()}
             if "changed_input" not in allow:
                 async with self._lock:
@@ -241,7 +243,7 @@ class BlockComparison:
                         if not self._is_duplicate(entry, by_key[entry.key]):
                             self._changes.add(entry, by_key[entry.key])
                     new_rows = [row for row in rows if row.key not in positions]
-                    reject(self._table.name, await self._changes.block_stops(new_rows))
+                    reject(self._table.name, await self._changes.find_block_stops(new_rows))
             self._report(narrowed.values())
             yield [*by_key.values()]
 
@@ -253,4 +255,4 @@ class BlockComparison:
         names = {name for row in rows if row.narrowing for name in row.narrowing.columns}
         if not names <= self._reported:
             self._reported |= names
-            _log.warning("Batch %s: %s", self._table.name, dropped_warning(sorted(names)))
+            _log.warning("Batch %s: %s", self._table.name, describe_dropped_columns(sorted(names)))

@@ -15,10 +15,10 @@ __all__ = [
     "Allow",
     "BatchPlan",
     "Risk",
-    "checked_risks",
-    "dropped_warning",
+    "describe_dropped_columns",
+    "describe_unchecked_rows",
+    "parse_risks",
     "reject",
-    "unchecked_warning",
 ]
 
 Risk = Literal[
@@ -166,9 +166,9 @@ class BatchPlan:
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
         if self.dropped_columns:
-            yield dropped_warning(self.dropped_columns)
+            yield describe_dropped_columns(self.dropped_columns)
         if self.unchecked:
-            yield unchecked_warning(self.unchecked, self.unchecked_open)
+            yield describe_unchecked_rows(self.unchecked, self.unchecked_open)
         if self.expired:
             yield (
                 f"{self.expired:,} rows run again from the start, because their logs have expired. "
@@ -257,7 +257,7 @@ class BatchPlan:
         printer.text(str(self))
 
 
-def dropped_warning(columns: Collection[str]) -> str:
+def describe_dropped_columns(columns: Collection[str]) -> str:
     """Return the warning about rows that keep their results without some of their columns."""
     return (
         f"These columns are no longer read: {', '.join(map(repr, columns)):.500}. Rows that are "
@@ -265,7 +265,7 @@ def dropped_warning(columns: Collection[str]) -> str:
     )
 
 
-def unchecked_warning(rows: int, open_rows: int | None = None) -> str:
+def describe_unchecked_rows(rows: int, open_rows: int | None = None) -> str:
     """Return the warning about rows whose checks have changed. `open_rows` may be unknown."""
     sentences = [f"{rows:,} rows have not run with the current checks."]
     if open_rows != 0:
@@ -286,7 +286,7 @@ def reject(batch: str, stops: dict[Risk, str]) -> None:
         raise PlanRejected(message, batch=batch, risks=tuple(stops))
 
 
-def checked_risks(allow: str | Collection[str]) -> frozenset[Risk]:
+def parse_risks(allow: str | Collection[str]) -> frozenset[Risk]:
     """Return the values of an `allow` argument, or raise InvalidConfig."""
     given = {allow} if isinstance(allow, str) else set(allow)
     if not given <= set(RISKS):

@@ -69,7 +69,7 @@ class PlanFile:
         arrival = row.content if row.is_document and position is None else None
         size = None if row.task is None else input_size(row.task)
         stored = None if row.task is None else task_size(row.task)
-        data = self._sealed(replace(row, task=None) if is_deferred else row)
+        data = self._encrypt(replace(row, task=None) if is_deferred else row)
         unstarted_key = row.key if starts else None
         deferred_key = row.key if is_deferred else None
         self._db.execute(
@@ -80,7 +80,7 @@ class PlanFile:
     def add_settled(self, rows: Iterable[Settled]) -> None:
         self._db.executemany("INSERT INTO settled VALUES (?, ?, ?)", rows)
 
-    def settled_at(self, position: int) -> Settled | None:
+    def find_settled(self, position: int) -> Settled | None:
         found = self._db.execute("SELECT * FROM settled WHERE position = ?", (position,))
         return next(map(Settled._make, found), None)
 
@@ -90,12 +90,12 @@ class PlanFile:
             "SELECT position, data FROM input WHERE position IS NOT NULL ORDER BY position"
         )
         while chunk := cursor.fetchmany(CHUNK_ROWS):
-            yield {position: _decode_row(self._opened(data)) for position, data in chunk}
+            yield {position: _decode_row(self._decrypt(data)) for position, data in chunk}
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
         self._db.execute(
-            "UPDATE input SET data = ? WHERE position = ?", (self._sealed(row), position)
+            "UPDATE input SET data = ? WHERE position = ?", (self._encrypt(row), position)
         )
 
     def add_arrival(self, position: int, content: bytes) -> None:
@@ -131,16 +131,16 @@ class PlanFile:
         self._db.execute(
             "UPDATE input SET position = ?, starts = 0, data = ?, arrival = NULL "
             "WHERE arrival = ? AND +position IS NULL",
-            (entry.position, self._sealed(replace(rows[0], key=entry.key)), content),
+            (entry.position, self._encrypt(replace(rows[0], key=entry.key)), content),
         )
-        self._db.execute("INSERT INTO renames VALUES (?)", (self._sealed(rename),))
+        self._db.execute("INSERT INTO renames VALUES (?)", (self._encrypt(rename),))
         return rename
 
     def renames(self) -> Iterator[list[Rename]]:
         """Yield the renames in chunks."""
         cursor = self._db.execute("SELECT data FROM renames")
         while chunk := cursor.fetchmany(CHUNK_ROWS):
-            yield [msgpack.decode(self._opened(data), type=Rename) for (data,) in chunk]
+            yield [msgpack.decode(self._decrypt(data), type=Rename) for (data,) in chunk]
 
     def row_at(self, position: int) -> InputRow | None:
         """Return the input for a row of the batch, or None if there is none."""
@@ -154,7 +154,7 @@ class PlanFile:
             (unstarted_key, position),
         )
 
-    def unstarted_key(self, count: int) -> str:
+    def find_sample_end(self, count: int) -> str:
         """Return the highest of the `count` lowest keys of the rows that have not run, or ""."""
         found = self._db.execute(
             "SELECT max(unstarted_key) FROM (SELECT unstarted_key FROM input "
@@ -168,7 +168,7 @@ class PlanFile:
         update = "UPDATE input SET starts = 0 WHERE starts AND unstarted_key > ?"
         return self._db.execute(update, (key,)).rowcount
 
-    def unstarted(self, size: Literal["size", "task_size"] = "size") -> Inputs:
+    def measure_unstarted(self, size: Literal["size", "task_size"] = "size") -> Inputs:
         """Return the number and size of the valid rows that start for the first time."""
         found = self._db.execute(
             f"SELECT count(size), coalesce(sum({size}), 0) FROM input "  # noqa: S608
@@ -189,7 +189,7 @@ class PlanFile:
         query = "SELECT count(*) FROM input WHERE starts AND deferred_key IS NOT NULL"
         return int(self._db.execute(query).fetchone()[0])
 
-    def deferred(self, key: str) -> InputRow | None:
+    def find_deferred(self, key: str) -> InputRow | None:
         """Return the deferred row with this key if it may need a first run, or else None."""
         found = self._db.execute("SELECT data FROM input WHERE deferred_key = ? AND starts", (key,))
         return next(self._rows(found), None)
@@ -207,10 +207,10 @@ class PlanFile:
         self._db.close()
 
     def _rows(self, found: Iterable[Sequence[bytes]]) -> Iterator[InputRow]:
-        return (_decode_row(self._opened(data)) for (data,) in found)
+        return (_decode_row(self._decrypt(data)) for (data,) in found)
 
-    def _sealed(self, value: InputRow | Rename) -> bytes:
+    def _encrypt(self, value: InputRow | Rename) -> bytes:
         return self._cipher.encrypt_blob("spool", b"", msgpack.encode(value))
 
-    def _opened(self, data: bytes) -> bytes:
+    def _decrypt(self, data: bytes) -> bytes:
         return self._cipher.decrypt_blob("spool", b"", data)

@@ -24,23 +24,33 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._jobs.steps import describe_jobs
 from agentraft_ray.batch._planning.forecast import CostForecast, Forecaster
-from agentraft_ray.batch._planning.mass_changes import ChangeCounter, spread_rows
+from agentraft_ray.batch._planning.mass_changes import ChangeCounter, sample_evenly
 from agentraft_ray.batch._planning.missing_rows import MissingRows
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._planning.plan_file import PlanFile, RowEdit
-from agentraft_ray.batch._planning.renames import keyed_chunks, rename_rows
+from agentraft_ray.batch._planning.renames import read_with_original_keys, rename_rows
 from agentraft_ray.batch._planning.row_checksum import RowChecksum
 from agentraft_ray.batch._planning.row_costs import task_size
 from agentraft_ray.batch._planning.settled_rows import SettledRows
 from agentraft_ray.batch._planning.store_forecast import StoreForecast, StoreForecaster
-from agentraft_ray.batch._reading.dropped_columns import DroppedColumns, cells_of, stored_tasks
+from agentraft_ray.batch._reading.dropped_columns import (
+    DroppedColumns,
+    encode_cells,
+    read_stored_tasks,
+)
 from agentraft_ray.batch._reading.input import InputRow, Inputs, RowReader, is_content_id
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED
-from agentraft_ray.batch._rows.revisions import claimed, compared, left, placed, queued
+from agentraft_ray.batch._rows.revisions import (
+    claim_for_job,
+    mark_gone,
+    queue_rerun,
+    record_input_change,
+    record_place,
+)
 from agentraft_ray.batch._rows.selection import Selection
-from agentraft_ray.batch._rows.versions import has_same_work, mixed_rows
+from agentraft_ray.batch._rows.versions import count_mixed_rows, has_same_work
 from agentraft_ray.batch._rows.withdrawal import update_inbox
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
@@ -65,7 +75,14 @@ from agentraft_ray.errors import (
     StoreError,
 )
 
-__all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
+__all__ = [
+    "PlanRequest",
+    "Planner",
+    "apply_corrections",
+    "check_ids",
+    "check_known_columns",
+    "find_version_risks",
+]
 
 _MAX_LISTED_IDS = 10
 _MAX_READS = 32
@@ -118,7 +135,7 @@ class Planner:
         self._head = head
         self._request = request
         self._file = PlanFile(logs)
-        self._settled = SettledRows(table, head.size, self._file, self._restarting_among)
+        self._settled = SettledRows(table, head.size, self._file, self._find_restarting)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
         self._held_ids: list[str] = []
@@ -188,9 +205,9 @@ class Planner:
         """Find the columns that the input has lost. Removing an optional key edits its row."""
         removed = (await Layout.read(self._table)).kinds.keys() - map(str, reader.columns)
         if removed:
-            entries = await spread_rows(self._table, self._head.size)
-            if tasks := await stored_tasks(self._logs, self._table, entries):
-                self._removed_columns = removed.intersection(*map(cells_of, tasks.values()))
+            entries = await sample_evenly(self._table, self._head.size)
+            if tasks := await read_stored_tasks(self._logs, self._table, entries):
+                self._removed_columns = removed.intersection(*map(encode_cells, tasks.values()))
 
     async def _narrow(self, entries: Sequence[Entry]) -> None:
         """Mark the input rows that differ from these rows only by dropped columns."""
@@ -200,7 +217,7 @@ class Planner:
         if not (self._has_input and any(map(dropped.may_apply_to, entries))):
             return
         pairs = [(entry, row) for entry in entries if (row := self._file.row_at(entry.position))]
-        for position, narrowed in (await dropped.narrowed(pairs)).items():
+        for position, narrowed in (await dropped.find_narrowed(pairs)).items():
             assert narrowed.narrowing is not None
             self._file.replace_row(position, narrowed)
             self._dropped_columns.update(narrowed.narrowing.columns)
@@ -222,7 +239,7 @@ class Planner:
                         if not entry.log_index and entry.status not in idle:
                             return False
                         found.add_entry(entry)
-                if self._request.selection and await self._expired_among(entries):
+                if self._request.selection and await self._find_expired(entries):
                     return False
                 advance(len(entries))
         return bytes(found) == known[1]
@@ -245,11 +262,11 @@ class Planner:
         adds = self._request.selection is None and not is_reference
         is_first = True
         ranks = itertools.repeat(None) if self._allows("partial_input") else itertools.count()
-        async for rows in keyed_chunks(reader, self._table, self._head):
+        async for rows in read_with_original_keys(reader, self._table, self._head):
             if is_first and adds:
                 await check_ids(self._table, rows[0])
             is_first = False
-            positions = await self._table.positions_of([row.key for row in rows])
+            positions = await self._table.find_positions([row.key for row in rows])
             for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
@@ -269,11 +286,11 @@ class Planner:
         self._has_input = not is_reference
         self._has_reference = is_reference
 
-    async def _restarting_among(self, entries: Sequence[Entry]) -> set[int]:
+    async def _find_restarting(self, entries: Sequence[Entry]) -> set[int]:
         """Return the positions of the rows whose logs have expired, if they may run again."""
         if self._request.selection is None:
             entries = [entry for entry in entries if entry.redo or entry.is_gone]
-        return await self._expired_among(entries)
+        return await self._find_expired(entries)
 
     async def _add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
         """Store a row, with its task only if no log and no second reading can supply that."""
@@ -302,7 +319,7 @@ class Planner:
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
         if self._stream is not None:
-            store = await self._store_forecast(await user_threads.run(self._stream.expected_tasks))
+            store = await self._store_forecast(await user_threads.run(self._stream.estimate_tasks))
             return BatchPlan(
                 new=self._stream.total,
                 skipped=self._skipped,
@@ -330,7 +347,7 @@ class Planner:
         await self._classify_unread()
         stops = await self._find_change_stops() | self._stops()
         # A sample is the time to learn that the other rows will not fit.
-        store = await self._store_forecast(self._file.unstarted("task_size"))
+        store = await self._store_forecast(self._file.measure_unstarted("task_size"))
         if self._request.sample:
             self._draw_sample()
         return BatchPlan(
@@ -410,7 +427,7 @@ class Planner:
         return await self._store_forecaster.forecast(new, again, steps)
 
     async def _forecast(self) -> CostForecast | None:
-        inputs = self._file.unstarted()
+        inputs = self._file.measure_unstarted()
         request = self._request
         if not inputs.rows or request.compiled is None:
             return None
@@ -428,13 +445,13 @@ class Planner:
         head = self._head
         size = self._request.sample
         is_interrupted = head.sample_size == size and head.has_work
-        self.sample_end = head.sample_end if is_interrupted else self._file.unstarted_key(size)
+        self.sample_end = head.sample_end if is_interrupted else self._file.find_sample_end(size)
         self._counts["unsampled"] = self._file.omit_after(self.sample_end)
 
     async def _find_change_stops(self) -> dict[Risk, str]:
         if self._allows("changed_input"):
             return {}
-        return await self._changes.plan_stops(
+        return await self._changes.find_plan_stops(
             self._risks["added"], self._starting(), is_partial=self._allows("partial_input")
         )
 
@@ -463,18 +480,18 @@ class Planner:
     def _allows(self, risk: Risk) -> bool:
         return risk in self._request.allow
 
-    def _compared(self, entry: Entry, row: InputRow | None) -> Entry:
+    def _record_input(self, entry: Entry, row: InputRow | None) -> Entry:
         if not self._has_input:
             return entry
         if row is None:
-            return entry if self._allows("partial_input") else left(entry)
-        return placed(compared(entry, row), row)
+            return entry if self._allows("partial_input") else mark_gone(entry)
+        return record_place(record_input_change(entry, row), row)
 
-    def _queued(self, entry: Entry, *, is_selected: bool) -> Entry:
+    def _queue_rerun(self, entry: Entry, *, is_selected: bool) -> Entry:
         redo = self._request.redo if is_selected else None
         if redo is not None and entry.has_effects and self._allows("changed_effects"):
             redo = replace(redo, may_skip_effects=True)
-        return queued(entry, redo, self._request.version)
+        return queue_rerun(entry, redo, self._request.version)
 
     async def _classify(self, old: Entry, *, is_selected: bool) -> None:
         selection = self._request.selection
@@ -486,9 +503,9 @@ class Planner:
             if row is not None:
                 self._checksum.add_row(row, row.rank)  # This removes it.
             return
-        seen = self._compared(old, row)
+        seen = self._record_input(old, row)
         is_selected = is_selected or (selection is not None and await selection.matches(seen))
-        new = self._queued(seen, is_selected=is_selected)
+        new = self._queue_rerun(seen, is_selected=is_selected)
         if new != old:
             self._file.add_edit(RowEdit(old.position, old.status, old.generation, is_selected))
             self._edited_pages.add(old.position // PAGE_ROWS)
@@ -520,7 +537,7 @@ class Planner:
         version = self._request.version
         return [it for it in entries if it.log_index and not covers(version, it.version)]
 
-    async def _expired_among(self, entries: Sequence[Entry]) -> set[int]:
+    async def _find_expired(self, entries: Sequence[Entry]) -> set[int]:
         """Return the positions of the unchanged rows of other versions whose logs have expired."""
         stale = [it for it in self._of_other_versions(entries) if not it.input_changed]
         metas = await self._logs.store.metas([*map(self._table.run_id, stale)]) if stale else []
@@ -535,7 +552,7 @@ class Planner:
     async def _count_queued_rows(self) -> None:
         entries = self._queued_rows
         self._queued_rows = []
-        self._expired |= await self._expired_among(entries)
+        self._expired |= await self._find_expired(entries)
         self._counts["expired"] = len(self._expired)
         stale = self._of_other_versions(entries)
         reads = asyncio.Semaphore(_MAX_READS)
@@ -678,7 +695,7 @@ class Planner:
                 "another batch name"
             )
         elif self._mixes():
-            stops |= mixing(head, request.version, superseded=risks["superseded"])
+            stops |= find_version_risks(head, request.version, superseded=risks["superseded"])
         replaced = risks["added"] if self._allows("changed_input") else 0
         if 2 * (risks["lost"] - replaced) > risks["known"] and not self._allows("deleted_rows"):
             stops["partial_input"] = (
@@ -728,12 +745,12 @@ class Planner:
             entries = await self._table.entries(positions)
             if self._has_input:
                 for old, row in zip(entries, rows, strict=True):
-                    new = self._compared(old, row)
+                    new = self._record_input(old, row)
                     if _is_corrected(old, new):
                         corrected.append(new)
                     if new.left_as is not None and old.left_as is None:
                         leaving.append(new)
-            changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
+            changes = [partial(self._apply_edit, *pair) for pair in zip(edits, rows, strict=True)]
             await self._note_leaving([entry for entry in leaving if entry.has_run])
             written = await _update(
                 self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
@@ -749,10 +766,10 @@ class Planner:
         roots = [self._table.run_id(entry, 0) for entry in entries]
         await asyncio.gather(*(note_leaving(self._logs, root) for root in roots))
 
-    def _edited(self, edit: RowEdit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
+    def _apply_edit(self, edit: RowEdit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
-        entry = self._compared(entry, row)
-        entry = self._queued(entry, is_selected=edit.is_selected and is_same)
+        entry = self._record_input(entry, row)
+        entry = self._queue_rerun(entry, is_selected=edit.is_selected and is_same)
         if entry.position in self._expired and entry.redo and row and row.content == entry.content:
             return replace(entry, redo=replace(entry.redo, task=row.task))
         return entry
@@ -778,11 +795,11 @@ class Planner:
         missing = self._file.count_deferred()
         if not missing or self._reopen is None:
             return
-        async for rows in keyed_chunks(await self._reopen(), self._table, self._head):
+        async for rows in read_with_original_keys(await self._reopen(), self._table, self._head):
             found = [
                 replace(planned, task=row.task)
                 for row in rows
-                if (planned := self._file.deferred(row.key))
+                if (planned := self._file.find_deferred(row.key))
                 and (planned.content, planned.cause) == (row.content, row.cause)
             ]
             if found:
@@ -797,7 +814,7 @@ class Planner:
         )
 
 
-async def corrections(
+async def apply_corrections(
     logs: RunLogs,
     table: BatchTable,
     chunks: AsyncIterator[list[InputRow]],
@@ -811,14 +828,14 @@ async def corrections(
     """
 
     def claim(row: InputRow, _: Head, entry: Entry) -> Entry:
-        return claimed(entry, row, job) if job else entry
+        return claim_for_job(entry, row, job) if job else entry
 
     def correct(row: InputRow, head: Head, entry: Entry) -> Entry:
-        return queued(compared(entry, row), None, head.version)
+        return queue_rerun(record_input_change(entry, row), None, head.version)
 
     async for rows in chunks:
         by_key = {row.key: row for row in rows}
-        found = await table.positions_of(list(by_key)) if known else {}
+        found = await table.find_positions(list(by_key)) if known else {}
         claims = [(at, partial(claim, by_key[key])) for key, at in found.items() if at < known]
         entries = await table.update_many(claims)
         changed = [
@@ -826,7 +843,7 @@ async def corrections(
             for old in entries
             if (not job or old.claim == (job, by_key[old.key].content))
             and (
-                _is_corrected(old, new := compared(old, by_key[old.key]))
+                _is_corrected(old, new := record_input_change(old, by_key[old.key]))
                 or (new.moved, new.dropped, new.left_as) != (old.moved, old.dropped, old.left_as)
             )
         ]
@@ -854,7 +871,7 @@ def _is_corrected(old: Entry, new: Entry) -> bool:
     return is_edited or new.correction != old.correction
 
 
-async def with_known_columns(
+async def check_known_columns(
     logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]]
 ) -> AsyncIterator[list[InputRow]]:
     """Yield the chunks of a block, or raise PlanRejected if other columns give rows new ids."""
@@ -873,7 +890,7 @@ async def with_known_columns(
             and is_content_id(row.id)
             and set(decode_output(row.task.inputs)) != columns
         ]
-        if keys and len(await table.positions_of(keys)) < len(keys):
+        if keys and len(await table.find_positions(keys)) < len(keys):
             reason = (
                 "Its rows have effects and no id column, and new rows may be the same rows with "
                 "other columns. Restore the columns"
@@ -902,9 +919,9 @@ async def _update(
     return written
 
 
-def mixing(head: Head, version: str, *, superseded: int = 0) -> dict[Risk, str]:
+def find_version_risks(head: Head, version: str, *, superseded: int = 0) -> dict[Risk, str]:
     """Return the reason, if any, why `version` may not start rows beside the stale rows."""
-    stale = mixed_rows(head, version) - superseded
+    stale = count_mixed_rows(head, version) - superseded
     if stale <= 0 or has_same_work(head.mixed_version, version):
         return {}
     has_jobs = any(job.is_open for job in head.jobs.values())
@@ -922,7 +939,7 @@ async def check_ids(table: BatchTable, row: InputRow) -> None:
 
     The input was then created again without fixed ids, so every task would run twice.
     """
-    if _GENERATED_ID.fullmatch(row.id or "") and not await table.positions_of([row.key]):
+    if _GENERATED_ID.fullmatch(row.id or "") and not await table.find_positions([row.key]):
         for first in await table.read_available([0]):
             if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
                 raise InvalidConfig(

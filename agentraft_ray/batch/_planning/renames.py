@@ -11,15 +11,15 @@ from agentraft_ray.batch._reading.input import InputRow, RowReader
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head, Transaction
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["keyed_chunks", "rename_rows"]
+__all__ = ["read_with_original_keys", "rename_rows"]
 
 
-async def keyed_chunks(
+async def read_with_original_keys(
     reader: RowReader, table: BatchTable, head: Head
 ) -> AsyncIterator[list[InputRow]]:
     """Yield the chunks of an input, in which each renamed row has its original key."""
     async for rows in reader.chunks(head.salt):
-        keys = await table.current_keys(head, [row.key for row in rows])
+        keys = await table.resolve_keys(head, [row.key for row in rows])
         yield [replace(row, key=key) for row, key in zip(rows, keys, strict=True)]
 
 

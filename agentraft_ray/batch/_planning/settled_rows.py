@@ -44,7 +44,7 @@ class SettledRows:
             return None
         if position // PAGE_ROWS not in self._pages:
             await self._read_page(position // PAGE_ROWS)
-        settled = self._file.settled_at(position)
+        settled = self._file.find_settled(position)
         return settled if settled is not None and settled.content == row.content else None
 
     async def _read_page(self, page: int) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from agentraft_ray.batch._planning.row_costs import task_size
-from agentraft_ray.batch._reading.dropped_columns import stored_tasks
+from agentraft_ray.batch._reading.dropped_columns import read_stored_tasks
 from agentraft_ray.batch._reading.input import Inputs
 from agentraft_ray.checkpoint._batches.sealing import is_sealable_batch
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
@@ -99,7 +99,7 @@ class StoreForecaster:
         if memory is None:
             return StoreForecast()
         # A nightly run that adds a few rows should not wait for the archive.
-        measured = await self._measured() if rows > _MEASURED_ROWS else None
+        measured = await self._measure_rows() if rows > _MEASURED_ROWS else None
         row = measured or _Row(0, steps * _STEP_BYTES, _ENTRY_BYTES)
         row = row.with_task((new.size + again * row.task) / rows)
         is_sealed = await self._is_sealed(new.rows)
@@ -109,14 +109,14 @@ class StoreForecaster:
         total += again * _LEDGER_BYTES
         return StoreForecast(round(total), _warning(memory, rows, total, rows * row.entry))
 
-    async def _measured(self) -> _Row | None:
+    async def _measure_rows(self) -> _Row | None:
         """Return the mean of the chosen rows, or None if none has a readable log."""
         entries = sorted(self._chosen, key=lambda entry: entry.position)
         if not entries:
             return None
         try:
             metas = await self._logs.store.metas([*map(self._table.run_id, entries)])
-            tasks = await stored_tasks(self._logs, self._table, entries)
+            tasks = await read_stored_tasks(self._logs, self._table, entries)
         except (StoreError, LogCorrupted):
             return None  # An unavailable archive must not keep new rows from starting.
         rows = [

@@ -31,8 +31,8 @@ __all__ = [
     "Compare",
     "differing_fields",
     "differs_in_text",
+    "interpret_answer",
     "matches_answer",
-    "readings_of",
 ]
 
 Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
@@ -66,7 +66,7 @@ async def matches_answer(
 
     `compare` receives the answer as it was read. By default, the answer is converted to the form of
     an output, and compared as in a vote, with the step's `Vote.key` if it has one. See
-    `readings_of` for `is_exact`. The stored `shape` describes the output if the step is unknown.
+    `interpret_answer` for `is_exact`. The stored `shape` describes the output of an unknown step.
 
     Raises:
         InvalidConfig: `compare` has returned something other than a bool or None.
@@ -79,7 +79,7 @@ async def matches_answer(
         if verdict is not None and not isinstance(verdict, bool):
             raise InvalidConfig(f"compare must return True, False or None, got {verdict!r:.100}.")
         return verdict
-    typed, readings = readings_of(answer, output, step, is_exact=is_exact)
+    typed, readings = interpret_answer(answer, output, step, is_exact=is_exact)
     is_comparable = is_exact or _is_comparable(output, [*typed, *readings], step)
     if not is_exact and (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
@@ -89,15 +89,15 @@ async def matches_answer(
     comparer = Comparer(task, is_typed=False, similar_classes=similar)
     if step.key is not None:
         for reading in (*typed, *readings):
-            if (expected := await _key_digest(step.key, reading, comparer)) is not None:
-                found = await _key_digest(step.key, output, comparer)
+            if (expected := await _compute_key_digest(step.key, reading, comparer)) is not None:
+                found = await _compute_key_digest(step.key, output, comparer)
                 return found is not None and (found == expected or if_different)
         return None
-    found = await _key_digest(None, output, comparer)
+    found = await _compute_key_digest(None, output, comparer)
     records = typed if step.output_type.has_classes else [*filter(_is_record, readings)]
     if found is None or (_is_record(output) and not records):
         return None
-    keys = [await _key_digest(None, reading, comparer) for reading in (*typed, *readings)]
+    keys = [await _compute_key_digest(None, reading, comparer) for reading in (*typed, *readings)]
     return found in keys or if_different
 
 
@@ -107,22 +107,26 @@ def _is_comparable(output: Any, readings: list[Any], step: StepFunction) -> bool
     Examples are a list of acceptable answers, and the number of a class whose name is the output.
     """
     output = output.value if isinstance(output, Enum) else output
-    kinds = {*map(_kind_of, readings)}
+    kinds = {*map(_classify_value, readings)}
     if isinstance(output, str) and "number" in kinds:
         is_choice = not step.output_type.choices.isdisjoint(map(str, readings))
         kinds = {"text"} if is_choice or _NUMBER.search(output) else {"number"}
     # A step that declares several kinds of output may have returned the wrong kind.
     declared = {*get_args(step.output_type.annotation)} - {NoneType}
     is_union = get_origin(step.output_type.annotation) in (Union, UnionType) and len(declared) > 1
-    return is_union or not _kind_of(output) or not kinds.isdisjoint({"", _kind_of(output)})
+    return (
+        is_union
+        or not _classify_value(output)
+        or not kinds.isdisjoint({"", _classify_value(output)})
+    )
 
 
-def _kind_of(value: Any) -> str:
+def _classify_value(value: Any) -> str:
     """Return the kind of a plain value, or "" for any other value."""
     return next((name for name, types in _KINDS.items() if isinstance(value, types)), "")
 
 
-def readings_of(
+def interpret_answer(
     answer: Any, output: Any, step: StepFunction, *, is_exact: bool = False
 ) -> tuple[list[Any], list[Any]]:
     """Return the values that an answer may stand for, in the step's type and as plain data.
@@ -235,7 +239,7 @@ def _differences(
         yield column, expected.value
 
 
-async def _key_digest(key: Key | None, value: Any, comparer: Comparer) -> bytes | None:
+async def _compute_key_digest(key: Key | None, value: Any, comparer: Comparer) -> bytes | None:
     compare = comparer.of_output
     try:
         if key is None:

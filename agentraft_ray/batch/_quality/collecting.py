@@ -30,9 +30,9 @@ from agentraft_ray.batch._columns.column_types import type_of_shape
 from agentraft_ray.batch._columns.schema import split_into_columns, union
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._reading.input import digest_content
-from agentraft_ray.batch._reading.layout import Layout, layout_of
+from agentraft_ray.batch._reading.layout import Layout, infer_layout
 from agentraft_ray.batch._results import error_cause
-from agentraft_ray.batch._rows.outcomes import entry_with, outcome_from
+from agentraft_ray.batch._rows.outcomes import build_outcome, entry_with
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,
@@ -302,7 +302,9 @@ class Collector:
         copies = await asyncio.gather(*(self._copy_run(salt, entry) for entry in entries))
         if not (await Layout.read(self.table)).kinds:
             tasks = await self.client.logs.tasks([*map(self.table.run_id, entries)])
-            await layout_of(None, None, [*map(task_copy, tasks.values())], bool).store(self.table)
+            await infer_layout(None, None, [*map(task_copy, tasks.values())], bool).store(
+                self.table
+            )
         await self.table.update_many([(it.entry.position, it.fill_row) for it in copies])
 
     async def _copy_run(self, salt: bytes, entry: Entry) -> _Copy:
@@ -316,7 +318,7 @@ class Collector:
                 delays_s=[_COPY_RETRY_S],
                 max_attempts=_COPY_TRIES,
             )
-            outcome = await outcome_from(self.client, state)
+            outcome = await build_outcome(self.client, state)
         except (RunExpired, RunNotFound) as error:
             if await logs.store.meta(copy_id) is not None:  # Nothing can complete this copy.
                 await logs.store.erase_runs([copy_id])

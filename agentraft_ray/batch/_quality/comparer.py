@@ -27,7 +27,7 @@ from agentraft_ray.batch._quality.comparison import (
     StoredDifference,
 )
 from agentraft_ray.batch._quality.disk_list import DiskList
-from agentraft_ray.batch._quality.optimism import reason_for_optimism
+from agentraft_ray.batch._quality.optimism import explain_optimism
 from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, Pair, PairReader, Side
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
@@ -44,8 +44,8 @@ __all__ = [
     "compare_batches",
     "draw_field",
     "is_graded",
-    "last_shape",
     "read_draw",
+    "read_output_shape",
 ]
 
 _GRADED = ("right", "wrong", "no_result")
@@ -88,7 +88,7 @@ def is_graded(grades: Sequence[Grade]) -> bool:
     return all(grade in _GRADED for grade in grades)
 
 
-async def last_shape(table: BatchTable) -> Shape:
+async def read_output_shape(table: BatchTable) -> Shape:
     """Return the shape of the output of a batch's latest version."""
     version = await PipelineVersion.read(table, (await table.head()).version)
     return Shape.decode(version.plan.spec.block[-1].shape if version else b"")
@@ -125,11 +125,11 @@ async def compare_batches(
             "rows, use experiment() (batch experiment)."
         )
     reader = await PairReader.open(client, old, new, compiled)
-    check_shapes(await last_shape(reader.old), await last_shape(reader.new))
+    check_shapes(await read_output_shape(reader.old), await read_output_shape(reader.new))
     tally = _Tally(reader, await AuditRanks.read(reader.old), await AuditRanks.read(reader.new))
     async for pairs in reader.chunks():
         await tally.add(pairs)
-    return await tally.comparison()
+    return await tally.build_comparison()
 
 
 class _Differing(NamedTuple):
@@ -254,10 +254,12 @@ class _Tally:
         )
         for pair in differing:
             task = tasks.get(reader.new.run_id(pair.new.entry))
-            await self._add_difference(pair, pair.new.entry.located(task).inputs if task else None)
+            await self._add_difference(
+                pair, pair.new.entry.relocate_files(task).inputs if task else None
+            )
 
     async def _add_difference(self, pair: Pair, inputs: bytes | None) -> None:
-        old, new = await self._reader.grades(pair)
+        old, new = await self._reader.grade_pair(pair)
         answer = pair.answer
         entry = pair.new.entry
         is_from_table = any(side.entry.has_table_answer for side in pair)
@@ -278,7 +280,7 @@ class _Tally:
             new=pair.new.own.data,
             grades=(old, new),
             answer=answer.value if answer else None,
-            fields=self._fields_of(pair),
+            fields=self._find_differing_fields(pair),
             effects=(pair.old.effects, pair.new.effects),
             step=pair.old.step,
         )
@@ -287,7 +289,7 @@ class _Tally:
         if stored.change in self._ids:
             self._ids[stored.change].append(stored.id)
 
-    def _fields_of(self, pair: Pair) -> list[str]:
+    def _find_differing_fields(self, pair: Pair) -> list[str]:
         if pair.old.own.data is None or pair.new.own.data is None:
             return []
         if pair.old.step != LAST_STEP:
@@ -377,7 +379,7 @@ class _Tally:
         if self._types is not None and not self._has_same_type:
             raise _other_types(*self._types)
 
-    async def comparison(self) -> BatchComparison:
+    async def build_comparison(self) -> BatchComparison:
         self._check()
         reader = self._reader
         draw = await read_draw(reader)
@@ -415,6 +417,6 @@ class _Tally:
             wrong_change=self._change(evidence, "wrong"),
             p_value=sign_test(*evidence.changes("right")),
             ships_fewer=lost > gained and sign_test(gained, lost) < RISK,
-            optimism=await reason_for_optimism(reader, positions, draw_field(reader)),
+            optimism=await explain_optimism(reader, positions, draw_field(reader)),
             _differences=self._stored,
         )

@@ -93,10 +93,10 @@ class StoredDifference(msgspec.Struct, frozen=True, array_like=True):
         return {
             "id": self.id,
             "change": self.change,
-            "inputs": with_locations(_decoded(self.inputs)),
-            "old_output": _decoded(self.old),
-            "new_output": _decoded(self.new),
-            "right_answer": _decoded(self.answer),
+            "inputs": with_locations(_decode_optional(self.inputs)),
+            "old_output": _decode_optional(self.old),
+            "new_output": _decode_optional(self.new),
+            "right_answer": _decode_optional(self.answer),
             "old_grade": _GRADE_TEXTS.get(self.grades[0]),
             "new_grade": _GRADE_TEXTS.get(self.grades[1]),
             "fields": [name for name in self.fields if name],
@@ -106,7 +106,7 @@ class StoredDifference(msgspec.Struct, frozen=True, array_like=True):
         }
 
 
-def _decoded(data: bytes | None) -> Any:
+def _decode_optional(data: bytes | None) -> Any:
     return None if data is None else decode_output(data)
 
 

@@ -78,9 +78,9 @@ async def send_label(
         try:
             run = await RunDecisions.read(client.logs, table.run_id(entry))
         except (RunExpired, RunNotFound):
-            await table.update(entry.position, partial(_labelled_without_log, label))
+            await table.update(entry.position, partial(_label_without_log, label))
             return
-        made = await _decisions_of_label(client, run.state, label, value, compiled)
+        made = await _build_label_decisions(client, run.state, label, value, compiled)
         if _changes_nothing(run, made):
             return
         await _amend(client, run, made)
@@ -96,7 +96,7 @@ def _changes_nothing(run: RunDecisions, made: list[HumanDecision]) -> bool:
     return label.kind == "discarded" or (label.confirms(label.output.digest) and run.is_reviewed)
 
 
-async def _decisions_of_label(
+async def _build_label_decisions(
     client: Client,
     state: RunState,
     label: HumanDecision,
@@ -120,7 +120,11 @@ async def _decisions_of_label(
         is_corrected = is_revision and result.subject != label.output.digest
         return [replace(label, kind="accept", is_settled=True), label] if is_corrected else [label]
     if is_revision or result.subject == label.output.digest:
-        return [await _checked(client, state, result, entered, compiled) if compiled else entered]
+        return [
+            await _build_correction(client, state, result, entered, compiled)
+            if compiled
+            else entered
+        ]
     # The auditor has not seen the present result, which may be another human's.
     present = decode_output(await read_output(client, state))
     is_equal = equality_digest(decode_output(value or b"")) == equality_digest(present)
@@ -141,7 +145,7 @@ def _may_confirm(state: RunState, label: HumanDecision) -> bool:
     )
 
 
-async def _checked(
+async def _build_correction(
     client: Client,
     state: RunState,
     result: OpenWait,
@@ -161,7 +165,7 @@ async def _amend(client: Client, run: RunDecisions, made: list[HumanDecision]) -
     await deliver(client.logs, FoldCache(client.logs, 0), run, command)
 
 
-def _labelled_without_log(label: HumanDecision, _: Head, entry: Entry) -> Entry:
+def _label_without_log(label: HumanDecision, _: Head, entry: Entry) -> Entry:
     """Mark a row whose log has expired. Its next run treats the decision as lost, and waits."""
     cause = objection_cause(replace(label, note="Its log has expired, so it cannot be corrected."))
     if label.kind != "discarded":
@@ -195,7 +199,7 @@ async def apply_unchecked(client: Client, table: BatchTable, compiled: CompiledP
 async def _apply_unchecked(client: Client, run: RunDecisions, compiled: CompiledPipeline) -> None:
     for entered in filter(is_unchecked_correction, run.state.objections()):
         try:
-            made = await _checked(client, run.state, run.to_correct(), entered, compiled)
+            made = await _build_correction(client, run.state, run.to_correct(), entered, compiled)
         except InvalidConfig as error:
             made = replace(entered, needs_approval=True, note=f"The value is invalid: {error}")
         await _amend(client, run, [made])
@@ -212,14 +216,14 @@ async def _updating_row(client: Client, run_id: str) -> AsyncIterator[None]:
         yield
         return
     table = BatchTable(client.logs, run_id.partition(".")[0])
-    entries = await _current_row(table, run_id)
+    entries = await _read_current_row(table, run_id)
     yield
     await refresh(client, table, entries)
-    await _current_row(table, run_id)
+    await _read_current_row(table, run_id)
 
 
-async def _current_row(table: BatchTable, run_id: str) -> list[Entry]:
-    positions = await table.positions_of([run_id.split(".")[1]])
+async def _read_current_row(table: BatchTable, run_id: str) -> list[Entry]:
+    positions = await table.find_positions([run_id.split(".")[1]])
     entries = await table.entries(list(positions.values()))
     if any(entry.redo is not None or table.run_id(entry) != run_id for entry in entries):
         raise WaitEnded(

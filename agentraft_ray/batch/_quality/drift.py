@@ -38,7 +38,9 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
     positions = random.Random(0).sample(range(size), min(size, _MAX_ROWS))  # noqa: S311
     for entry in await table.read_available(sorted(positions)):
         with suppress(RunExpired, RunNotFound):
-            rows.append(await _shipped(logs, table.run_id(entry), compiled.plan.definition_id))
+            rows.append(
+                await _read_shipped_steps(logs, table.run_id(entry), compiled.plan.definition_id)
+            )
     for step, bound in bounds.items():
         covered = step, *compiled.plan.ancestors(step)
         ends = ([row.get(at) for at in covered] for row in rows)
@@ -55,7 +57,7 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
             )
 
 
-async def _shipped(logs: RunLogs, run_id: str, definition_id: bytes) -> dict[int, bool]:
+async def _read_shipped_steps(logs: RunLogs, run_id: str, definition_id: bytes) -> dict[int, bool]:
     """Return whether each step that has ended shipped a result before any human decision."""
     found: dict[int, bool] = {}
     is_current = True

@@ -24,10 +24,10 @@ from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_
 from agentraft_ray._worker.journal.experiments import unconfirmed_tool
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.batch._planning.plan_file import PlanFile
-from agentraft_ray.batch._planning.renames import keyed_chunks
+from agentraft_ray.batch._planning.renames import read_with_original_keys
 from agentraft_ray.batch._quality.audit_ranks import AuditRanks
-from agentraft_ray.batch._quality.comparer import check_shapes, last_shape
-from agentraft_ray.batch._quality.own_outputs import own_output
+from agentraft_ray.batch._quality.comparer import check_shapes, read_output_shape
+from agentraft_ray.batch._quality.own_outputs import read_own_output
 from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, NO_OUTCOME, SAME_VERSION
 from agentraft_ray.batch._quality.recorded_calls import RecordedCalls
 from agentraft_ray.batch._reading.input import InputRow, RowReader
@@ -43,8 +43,8 @@ from agentraft_ray.checkpoint._batches.table import (
     Head,
     Origin,
     Transaction,
-    checked_settings,
-    experiments_of,
+    read_experiments,
+    validate_settings,
 )
 from agentraft_ray.checkpoint._holds import delete_experiment, expire_with_batch
 from agentraft_ray.checkpoint._retention import RETENTION_FIELD, Retention
@@ -102,12 +102,12 @@ class BatchExperiment:
             reader: The present input, if the user has passed one.
         """
         await self._check(settings)
-        changed = await self._changed_keys(reader)
+        changed = await self._find_changed_keys(reader)
         found = set[str]()
         while True:
             table = await self._open(changed)
             await self._run_rows(table)
-            if not (tools := await _unconfirmed_tools(table) - found):
+            if not (tools := await _find_unconfirmed_tools(table) - found):
                 await self._store_reuse(table)
                 return table.name
             self._confirm(tools)
@@ -132,18 +132,20 @@ class BatchExperiment:
                 "An experiment must keep the goal and the columns of its batch, because it runs "
                 "the stored rows. Run a sample under another name, and compare the two batches."
             )
-        checked_settings(budget=self.budget)
-        check_shapes(await last_shape(self.batch), self.runner.compiled.output_types[-1].shape)
+        validate_settings(budget=self.budget)
+        check_shapes(
+            await read_output_shape(self.batch), self.runner.compiled.output_types[-1].shape
+        )
 
-    async def _changed_keys(self, reader: RowReader | None) -> set[str]:
+    async def _find_changed_keys(self, reader: RowReader | None) -> set[str]:
         """Return the keys of the rows that have other content in the present input."""
         changed = set[str]()
         answers = 0
         if reader is None:
             return changed
         with contextlib.closing(PlanFile(self._client.logs)) as file:
-            async for rows in keyed_chunks(reader, self.batch, await self.batch.head()):
-                positions = await self.batch.positions_of([row.key for row in rows])
+            async for rows in read_with_original_keys(reader, self.batch, await self.batch.head()):
+                positions = await self.batch.find_positions([row.key for row in rows])
                 for row in rows:
                     file.add_row(replace(row, task=None), positions.get(row.key), starts=False)
             for given in file.by_position():
@@ -165,7 +167,7 @@ class BatchExperiment:
     async def _open(self, changed: set[str]) -> BatchTable:
         """Return the table of this version's experiment, with all of its rows."""
         head = await self.batch.head()
-        table = await self._existing(head)
+        table = await self._find_existing(head)
         is_new = table is None
         if table is None:
             name = experiment_prefix(self.batch.name) + secrets.token_hex(3)
@@ -180,7 +182,7 @@ class BatchExperiment:
                 f"{self.batch.name!r} has none ({reasons or 'no row has ended'}). Finish some "
                 "rows, or edit the pipeline. If an edit is not noticed, set a new Step(version=)."
             )
-        self._confirm(await self._known_tools(rows))
+        self._confirm(await self._list_known_tools(rows))
         if is_new:
             await self._create(table, head)
         elif (await table.head()).ended:
@@ -194,16 +196,16 @@ class BatchExperiment:
         def configure(own: Head) -> None:
             assert own.origin is not None
             own.origin = replace(own.origin, skipped=dict(skipped) or own.origin.skipped)
-            own.settings = replace(own.settings, **checked_settings(budget=self.budget))
+            own.settings = replace(own.settings, **validate_settings(budget=self.budget))
 
         await table.change_head(configure)
         for start in range(0, len(rows), CHUNK_ROWS):
             await table.transact(partial(_add_rows, rows[start : start + CHUNK_ROWS]))
         return table
 
-    async def _existing(self, head: Head) -> BatchTable | None:
+    async def _find_existing(self, head: Head) -> BatchTable | None:
         compiled = self.runner.compiled
-        for name, own in (await experiments_of(self._client.logs, self.batch.name, head)).items():
+        for name, own in (await read_experiments(self._client.logs, self.batch.name, head)).items():
             tried = own.origin and (own.origin.version, own.origin.code)
             if tried == (compiled.version, compiled.code):
                 return BatchTable(self._client.logs, name)
@@ -239,8 +241,8 @@ class BatchExperiment:
             return audit.place(entry.position, chance)
 
         drawn = list[tuple[float, int]]()
-        async for entries in self._candidates(changed, skipped):
-            taken = {} if is_new else await table.positions_of([it.key for it in entries])
+        async for entries in self._scan_candidates(changed, skipped):
+            taken = {} if is_new else await table.find_positions([it.key for it in entries])
             drawn += [(rank(it), it.position) for it in entries if it.key not in taken]
             if len(drawn) > 2 * count:
                 drawn = heapq.nsmallest(count, drawn)
@@ -254,7 +256,7 @@ class BatchExperiment:
             skipped[NO_OUTCOME] = len(positions) - len(rows)
         return rows, skipped
 
-    async def _candidates(
+    async def _scan_candidates(
         self, changed: set[str], skipped: Counter[str]
     ) -> AsyncIterator[list[Entry]]:
         """Yield the rows that may be drawn, and count the others in `skipped`.
@@ -295,13 +297,13 @@ class BatchExperiment:
                 reasons[SAME_VERSION] += 1
             elif not entry.has_ended:
                 reasons["that are being run again"] += 1
-            elif (await own_output(self._client, self.batch, entry)).status == "unknown":
+            elif (await read_own_output(self._client, self.batch, entry)).status == "unknown":
                 reasons[NO_OUTCOME] += 1
             else:
                 return None
         return reasons
 
-    async def _known_tools(self, rows: Sequence[Entry]) -> set[str]:
+    async def _list_known_tools(self, rows: Sequence[Entry]) -> set[str]:
         """Return the tools that the steps declare, and that the batch has called."""
         tools = set[str]()
         for step in self.runner.compiled.pipeline.block:
@@ -324,15 +326,15 @@ class BatchExperiment:
 
     async def _run_rows(self, table: BatchTable) -> None:
         for _ in range(_MAX_ROUNDS):
-            status = await self.drive(table, self._inputs(table))
+            status = await self.drive(table, self._read_inputs(table))
             if status.state == "paused" or not await self._approve(table):
                 return
 
-    async def _inputs(self, table: BatchTable) -> AsyncIterator[list[InputRow]]:
+    async def _read_inputs(self, table: BatchTable) -> AsyncIterator[list[InputRow]]:
         """Yield the inputs of the experiment's rows that may not have started."""
         async for entries in table.scan(("pending", "running")):
             wanted = {entry.key: entry for entry in entries}
-            positions = await self.batch.positions_of([*wanted])
+            positions = await self.batch.find_positions([*wanted])
             originals = await self.batch.entries([*positions.values()])
             tasks = await self._client.logs.tasks([*map(self.batch.run_id, originals)])
             rows = []
@@ -342,13 +344,13 @@ class BatchExperiment:
                 if original.is_erased:
                     await table.transact(partial(_erase, own.position), [own.position])
                 elif task is not None and original.content == own.content:
-                    scope = await self._scope(original)
-                    task = replace(original.located(task), is_graded=True, experiment=scope)
+                    scope = await self._build_scope(original)
+                    task = replace(original.relocate_files(task), is_graded=True, experiment=scope)
                     rows.append(InputRow(own.id, own.key, own.content, task, answer=own.answer))
             if rows:
                 yield rows
 
-    async def _scope(self, original: Entry) -> ExperimentScope:
+    async def _build_scope(self, original: Entry) -> ExperimentScope:
         allowed = None if self.confirm is True else tuple(sorted(self.read_only))
         if not await self._reuses_results(original):
             return ExperimentScope(allowed)
@@ -363,7 +365,7 @@ class BatchExperiment:
     async def _has_changed_world(self, table: BatchTable) -> bool:
         """Return True if any row reuses results, because its effects may concern other rows."""
         async for entries in table.scan():
-            positions = await self.batch.positions_of([entry.key for entry in entries])
+            positions = await self.batch.find_positions([entry.key for entry in entries])
             for original in await self.batch.entries([*positions.values()]):
                 if await self._reuses_results(original):
                     return True
@@ -435,7 +437,7 @@ async def _erase(position: int, transaction: Transaction) -> None:
     transaction.erase(transaction.get(position))
 
 
-async def _unconfirmed_tools(table: BatchTable) -> set[str]:
+async def _find_unconfirmed_tools(table: BatchTable) -> set[str]:
     tools = set[str]()
     async for entries in table.scan(["failed"]):
         tools.update(filter(None, (unconfirmed_tool(entry.reason) for entry in entries)))
@@ -444,7 +446,7 @@ async def _unconfirmed_tools(table: BatchTable) -> set[str]:
 
 async def delete_experiments(client: Client, batch: BatchTable) -> None:
     """Delete a batch's experiments, or one experiment. Raises InvalidConfig if one is running."""
-    found = await experiments_of(client.logs, batch.name)
+    found = await read_experiments(client.logs, batch.name)
     if is_experiment(batch.name):
         found = {batch.name: await batch.head()}
     for name, head in found.items():

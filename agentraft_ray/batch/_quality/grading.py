@@ -26,9 +26,9 @@ from agentraft_ray.batch._quality.answers import (
     differs_in_text,
     matches_answer,
 )
-from agentraft_ray.batch._quality.own_outputs import is_untouched, own_output
+from agentraft_ray.batch._quality.own_outputs import is_untouched, read_own_output
 from agentraft_ray.batch._rows.outcomes import read_output
-from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
+from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, OwnOutput, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, Head, RowGrades
@@ -111,7 +111,7 @@ class Grader:
             return Grader(self.client, self.table, UNKNOWN_STEP, shape, lacks_key=spec.votes)
         return Grader(self.client, self.table, compiled.functions[names.index(spec.name)], shape)
 
-    async def graded(self, entry: Entry, stored: TaskRecord | None = None) -> Entry:
+    async def grade_row(self, entry: Entry, stored: TaskRecord | None = None) -> Entry:
         """Return a row with its grades, or without any if they cannot be determined here."""
         answer = entry.right_answer()
         if answer is None or not entry.has_ended:
@@ -122,7 +122,7 @@ class Grader:
         if not has_pipeline and answer.value is not None and not answer.is_exact:
             return entry  # The pipeline's parsers may read the cell differently.
         try:
-            new = await self._with_grades(entry, answer, await self.task(entry, stored))
+            new = await self._with_grades(entry, answer, await self.read_task(entry, stored))
         except UNGRADABLE:
             return replace(entry, grades=None)
 
@@ -135,22 +135,22 @@ class Grader:
             await self.table.update(entry.position, store)
         return new
 
-    async def all_graded(self, entries: Sequence[Entry]) -> list[Entry]:
-        """Return `graded` of a chunk of rows, whose new grades share their writes."""
+    async def grade_rows(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Call `grade_row` for a chunk of rows, whose new grades share their writes."""
         await self.table.sealer.keep_up()
         pending = [entry for entry in entries if entry.right_answer() is not None]
-        graded = {it.position: it for it in await asyncio.gather(*map(self.graded, pending))}
+        graded = {it.position: it for it in await asyncio.gather(*map(self.grade_row, pending))}
         return [graded.get(entry.position, entry) for entry in entries]
 
     async def is_wrong(self, entry: Entry) -> bool:
         """Return True if a row's own output or result is known to be wrong."""
         await self.table.sealer.keep_up()
-        grades = (await self.graded(entry)).grades
+        grades = (await self.grade_row(entry)).grades
         return grades is not None and "wrong" in (grades.own, grades.result)
 
     async def _with_grades(self, entry: Entry, answer: RightAnswer, task: Task) -> Entry:
-        effects = effects_of(entry)
-        own = await own_output(self.client, self.table, entry)
+        effects = list_effects(entry)
+        own = await read_own_output(self.client, self.table, entry)
         output = own.data if own.status == PROTECTS_VALUE else entry.output
         if output is None and entry.status == "succeeded":
             state = await self.client.logs.fold(self.table.run_id(entry))
@@ -165,7 +165,7 @@ class Grader:
         first = None
         first_grade = result
         if output is None or digest(output) != entry.first_reply.digest:
-            first = entry.first_output or await self._first_output(entry)
+            first = entry.first_output or await self._read_first_output(entry)
             first_grade = "unmeasured"
             if first is not None or entry.first_reply == NO_REPLY:
                 first_grade = await self.grade(first, effects, answer, task)
@@ -173,7 +173,7 @@ class Grader:
             entry,
             grades=RowGrades(first_grade, result, own_grade),
             first_output=first if _is_small(first) else None,
-            own=_kept(entry, own),
+            own=_own_output_to_store(entry, own),
         )
 
     async def grade(
@@ -182,7 +182,10 @@ class Grader:
         """Return the grade of an encoded output with its effects. May raise `UNGRADABLE`."""
         if data is None:
             return "no_result"
-        if answer.marks and (is_right := answer.marks.get(mark_of(data, effects))) is not None:
+        if (
+            answer.marks
+            and (is_right := answer.marks.get(digest_output(data, effects))) is not None
+        ):
             return "right" if is_right else "wrong"
         if answer.value is None:
             return "unmeasured"
@@ -200,14 +203,14 @@ class Grader:
             return "differs"
         return "wrong"
 
-    async def task(self, entry: Entry, stored: TaskRecord | None = None) -> Task:
+    async def read_task(self, entry: Entry, stored: TaskRecord | None = None) -> Task:
         """Return the task that `grade` needs for a row. May raise `UNGRADABLE`."""
         if self.step.key is None or self.compare is not None:  # Only a key reads the task.
             return Task("")
         stored = stored or (await self.client.logs.first_record(self.table.run_id(entry))).task
         return Task(stored.goal, decode_output(stored.inputs), stored.id)
 
-    async def _first_output(self, entry: Entry) -> bytes | None:
+    async def _read_first_output(self, entry: Entry) -> bytes | None:
         logs = self.client.logs
         run_id = self.table.run_id(entry)
         reply = entry.first_reply
@@ -222,6 +225,6 @@ def _is_small(data: bytes | None) -> bool:
     return len(data or b"") <= MAX_OUTPUT_BYTES
 
 
-def _kept(entry: Entry, own: OwnOutput) -> OwnOutput | None:
+def _own_output_to_store(entry: Entry, own: OwnOutput) -> OwnOutput | None:
     """Return the `Entry.own` of a row, which saves reading its log again."""
     return own if _is_small(own.data) and not is_untouched(entry) else None

@@ -9,24 +9,24 @@ from msgspec.structs import replace
 from agentraft_ray.batch._quality.pairs import PairReader
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, RightAnswer
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, experiments_of
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, read_experiments
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.pipeline._prompt import may_abstain
 
-__all__ = ["reason_for_optimism"]
+__all__ = ["explain_optimism"]
 
 _TRAINED = "its labels have trained a classifier"
 _REUSED = "its labels have graded an earlier experiment"
 
 
-async def reason_for_optimism(
+async def explain_optimism(
     reader: PairReader, positions: Sequence[tuple[int, int]], draw: str
 ) -> str:
     """Return why the verdict on the rows at these old and new positions is optimistic, or "".
 
     Labels that were given in the comparison's own `draw` are new, and cannot have shaped it.
     """
-    of_new = await _answers_at(reader.new, sorted(at for _, at in positions))
+    of_new = await _read_answer_origins(reader.new, sorted(at for _, at in positions))
     ordered = sorted(positions)
     for start in range(0, len(ordered), CHUNK_ROWS):
         chunk = dict(ordered[start : start + CHUNK_ROWS])
@@ -50,7 +50,9 @@ def _any_answer(entry: Entry) -> RightAnswer | None:
     return next(filter(None, map(entry.right_answer, (LAST_STEP, *entry.supplied))), None)
 
 
-async def _answers_at(table: BatchTable, positions: Sequence[int]) -> dict[int, RightAnswer]:
+async def _read_answer_origins(
+    table: BatchTable, positions: Sequence[int]
+) -> dict[int, RightAnswer]:
     """Return the origins of the right answers of some rows by position, without their values."""
     answers = {}
     for start in range(0, len(positions), CHUNK_ROWS):
@@ -81,8 +83,8 @@ async def _has_trained(reader: PairReader, entries: Sequence[Entry]) -> bool:
 
 async def _has_graded(reader: PairReader, entries: Sequence[Entry]) -> bool:
     logs = reader.client.logs
-    for name, head in (await experiments_of(logs, reader.old.name, reader.old_head)).items():
+    for name, head in (await read_experiments(logs, reader.old.name, reader.old_head)).items():
         is_earlier = head.created_at < reader.new_head.created_at
-        if is_earlier and await BatchTable(logs, name).positions_of([it.key for it in entries]):
+        if is_earlier and await BatchTable(logs, name).find_positions([it.key for it in entries]):
             return True
     return False

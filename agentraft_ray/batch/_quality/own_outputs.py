@@ -26,7 +26,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["OwnSteps", "is_untouched", "own_output"]
+__all__ = ["OwnSteps", "is_untouched", "read_own_output"]
 
 _IN_REVIEW = OwnOutput("in_review")
 _FAILED = OwnOutput("failed")
@@ -38,7 +38,7 @@ def is_untouched(entry: Entry) -> bool:
     return not (entry.decided or entry.edited_by or entry.accepted == BY_HUMAN)
 
 
-async def own_output(client: Client, table: BatchTable, entry: Entry) -> OwnOutput:
+async def read_own_output(client: Client, table: BatchTable, entry: Entry) -> OwnOutput:
     """Return the own output of a row that `has_ended`. Most rows need no log."""
     if entry.own is not None:
         return entry.own
@@ -134,7 +134,7 @@ class OwnSteps:
         state = self.state
         return await payload_data(self.client.logs, state.run_id, self.outputs[step], state.index)
 
-    async def entered_value(self, step: int) -> RightAnswer | None:
+    async def read_entered_value(self, step: int) -> RightAnswer | None:
         """Return the committed output of a step if a reviewer has entered it, or else None."""
         state = self.state
         if not state.is_committed(step):

@@ -18,11 +18,11 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.experiments import stop_in
 from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.grading import UNGRADABLE, Grader
-from agentraft_ray.batch._quality.own_outputs import OwnSteps, is_untouched, own_output
-from agentraft_ray.batch._reading.dropped_columns import cells_of, stored_tasks
+from agentraft_ray.batch._quality.own_outputs import OwnSteps, is_untouched, read_own_output
+from agentraft_ray.batch._reading.dropped_columns import encode_cells, read_stored_tasks
 from agentraft_ray.batch._reading.input import is_content_id
 from agentraft_ray.batch._rows.reruns import Reruns
-from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
+from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, OwnOutput, RightAnswer
 from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
@@ -75,12 +75,12 @@ class Side(NamedTuple):
     @property
     def effects(self) -> list[str]:
         """The compared effects. Those after an earlier step depend on the reviewer's value."""
-        return effects_of(self.entry) if self.step == LAST_STEP else []
+        return list_effects(self.entry) if self.step == LAST_STEP else []
 
     @property
     def mark(self) -> bytes | None:
-        """The `mark_of` the output, or None if the row has not shipped."""
-        return None if self.own.data is None else mark_of(self.own.data, self.effects)
+        """The digest of the output, or None if the row has not shipped."""
+        return None if self.own.data is None else digest_output(self.own.data, self.effects)
 
 
 class Pair(NamedTuple):
@@ -130,7 +130,7 @@ class _Digests(NamedTuple):
 
     @classmethod
     def of(cls, task: TaskRecord) -> _Digests:
-        cells = {name: digest_of_parts(cell) for name, cell in cells_of(task).items()}
+        cells = {name: digest_of_parts(cell) for name, cell in encode_cells(task).items()}
         return cls(digest_of_parts(task.goal.encode()), cells)
 
 
@@ -190,19 +190,19 @@ class PairReader:
             places = dict[int, int]()  # The index in `old_rows`, by the new position.
             old_reruns = Reruns((origin.version, origin.code) if origin else None)
             new_reruns = Reruns()
-            for chunk in _sorted_chunks(window):
+            for chunk in _sort_into_chunks(window):
                 entries = await self.old.entries(chunk)
                 places.update(
                     (window[it.position], at) for at, it in enumerate(entries, len(old_rows))
                 )
-                old_rows.extend(await self._rows(self.old, entries))
+                old_rows.extend(await self._read_rows(self.old, entries))
                 old_reruns.add(filter(_is_present, entries))
-            for chunk in _sorted_chunks(places):
+            for chunk in _sort_into_chunks(places):
                 new_reruns.add(filter(_is_present, await self.new.entries(chunk)))
-            for chunk in _sorted_chunks(places):
-                new_rows = await self._rows(self.new, await self.new.entries(chunk))
+            for chunk in _sort_into_chunks(places):
+                new_rows = await self._read_rows(self.new, await self.new.entries(chunk))
                 matched = [(old_rows[places[new.entry.position]], new) for new in new_rows]
-                yield await self._comparable(matched, old_reruns, new_reruns)
+                yield await self._select_comparable(matched, old_reruns, new_reruns)
 
     async def _windows(self) -> AsyncIterator[dict[int, int]]:
         """Yield the new positions of the common rows by their old positions, in large parts."""
@@ -210,47 +210,49 @@ class PairReader:
         is_old_smaller = self.old_head.size < self.new_head.size
         async for entries in (self.old if is_old_smaller else self.new).scan():
             if is_old_smaller:
-                window |= await self._positions_in(self.new, self.new_head, entries)
+                window |= await self._match_positions(self.new, self.new_head, entries)
             else:
-                found = await self._positions_in(self.old, self.old_head, entries)
+                found = await self._match_positions(self.old, self.old_head, entries)
                 window |= {old: new for new, old in found.items()}
             if len(window) >= _WINDOW_ROWS:
                 yield window
                 window = {}
         yield window
 
-    async def _positions_in(
+    async def _match_positions(
         self, other: BatchTable, head: Head, entries: Sequence[Entry]
     ) -> dict[int, int]:
         """Return the positions that some rows have in the other batch, by their own positions."""
         entries = [entry for entry in entries if _is_present(entry)]
         keys: Sequence[str] = [entry.key for entry in entries]
         if self.old_head.salt != self.new_head.salt:
-            keys = await other.current_keys(
+            keys = await other.resolve_keys(
                 head, [key_of(head.salt, it.id or "") for it in entries]
             )
-        found = await other.positions_of(keys)
+        found = await other.find_positions(keys)
         return {
             it.position: found[key] for it, key in zip(entries, keys, strict=True) if key in found
         }
 
-    async def position_of(self, row_id: str) -> int | None:
+    async def find_position(self, row_id: str) -> int | None:
         """Return the position of a row in the old batch, or None."""
-        keys = await self.old.current_keys(self.old_head, [key_of(self.old_head.salt, row_id)])
-        return (await self.old.positions_of(keys)).get(keys[0])
+        keys = await self.old.resolve_keys(self.old_head, [key_of(self.old_head.salt, row_id)])
+        return (await self.old.find_positions(keys)).get(keys[0])
 
-    async def pairs(self, matched: Sequence[tuple[Entry, Entry]]) -> list[Pair]:
+    async def read_pairs(self, matched: Sequence[tuple[Entry, Entry]]) -> list[Pair]:
         """Return the comparable rows among some old and new entries, which `chunks` has yielded."""
-        old_rows = await self._rows(self.old, [old for old, _ in matched])
-        new_rows = await self._rows(self.new, [new for _, new in matched])
-        return await self._comparable(zip(old_rows, new_rows, strict=True), Reruns(), Reruns())
+        old_rows = await self._read_rows(self.old, [old for old, _ in matched])
+        new_rows = await self._read_rows(self.new, [new for _, new in matched])
+        return await self._select_comparable(
+            zip(old_rows, new_rows, strict=True), Reruns(), Reruns()
+        )
 
-    async def _rows(self, table: BatchTable, entries: Sequence[Entry]) -> list[_Row]:
+    async def _read_rows(self, table: BatchTable, entries: Sequence[Entry]) -> list[_Row]:
         doubtful = [it for it in entries if it.has_ended and self._needs_task(it)]
-        tasks = await stored_tasks(self.client.logs, table, doubtful)
+        tasks = await read_stored_tasks(self.client.logs, table, doubtful)
         rows = []
         for entry in entries:
-            own = await own_output(self.client, table, entry) if entry.has_ended else None
+            own = await read_own_output(self.client, table, entry) if entry.has_ended else None
             task = tasks.get(entry.position)
             rows.append(_Row(entry, own, None if task is None else _Digests.of(task)))
         await asyncio.sleep(0)
@@ -262,7 +264,7 @@ class PairReader:
         has_same_salt = self.old_head.salt == self.new_head.salt
         return not has_same_salt and (has_columns or not is_content_id(entry.id))
 
-    async def _comparable(
+    async def _select_comparable(
         self, matched: Iterable[tuple[_Row, _Row]], old_reruns: Reruns, new_reruns: Reruns
     ) -> list[Pair]:
         pairs = []
@@ -283,7 +285,7 @@ class PairReader:
                 self.unfinished += 1
             else:
                 sides = Pair(Side(old.entry, old.own), Side(new.entry, new.own))
-                if isinstance(pair := await self._before_edits(sides), str):
+                if isinstance(pair := await self._rewind_to_first_edit(sides), str):
                     self.skipped[pair] += 1
                     is_unknown = True
                 elif "unknown" in (pair.old.own.status, pair.new.own.status):
@@ -295,7 +297,7 @@ class PairReader:
                 self.unknown.append((old.entry.position, new.entry.position))
         return pairs
 
-    async def _before_edits(self, pair: Pair) -> Pair | str:
+    async def _rewind_to_first_edit(self, pair: Pair) -> Pair | str:
         """Return a row at the first step that a reviewer has changed, or the reason to skip it.
 
         The later steps of such a row show the reviewer's work, and not the pipeline's.
@@ -322,8 +324,8 @@ class PairReader:
         if not changes:
             return pair
         _, step = min(changes)
-        old = await _side_at(step, pair.old, runs[0])
-        new = await _side_at(step, pair.new, runs[1])
+        old = await _read_side_at(step, pair.old, runs[0])
+        new = await _read_side_at(step, pair.new, runs[1])
         if old is None or new is None or not _have_same_type(old, new):
             return _EDITED
         if not Pair(old, new).differs:
@@ -343,7 +345,7 @@ class PairReader:
         """
         entry = pair.new.entry
         is_rejected = all(side.entered is None for side in pair)
-        equal = await self._grade(self.grader_for(pair), pair.old, entry, pair.answer)
+        equal = await self._grade(self.get_grader(pair), pair.old, entry, pair.answer)
         if is_rejected or equal == "wrong":
             return False
         for side in pair:
@@ -366,10 +368,10 @@ class PairReader:
         if (
             result
             and result.output
-            and mark_of(result.output, effects_of(edited.entry)) == own_mark
+            and digest_output(result.output, list_effects(edited.entry)) == own_mark
         ):
             return False
-        grader = self.grader_for(pair)
+        grader = self.get_grader(pair)
         grades = [
             await self._grade(grader, side, pair.new.entry, edited.entered)
             for side in (edited, other)
@@ -397,12 +399,12 @@ class PairReader:
             return _problem(old.digests, new.digests)
         return ""
 
-    def grader_for(self, pair: Pair) -> Grader:
+    def get_grader(self, pair: Pair) -> Grader:
         """Return the grader of the step at which a row is compared."""
         spec = pair.new.spec
         return self.grader if spec is None else self.grader.for_step(spec, self.compiled)
 
-    async def grades(self, pair: Pair) -> tuple[Grade, Grade]:
+    async def grade_pair(self, pair: Pair) -> tuple[Grade, Grade]:
         """Return the grades of the old and the new side of a row that differs."""
         answer = pair.answer or RightAnswer()
         old = await self._grade_side(pair.old, pair)
@@ -420,7 +422,7 @@ class PairReader:
             last = Side(side.entry, side.final)
             if await self._grade(self.grader, last, pair.new.entry, pair.final_answer) == "wrong":
                 return "wrong"
-        return await self._grade(self.grader_for(pair), side, pair.new.entry, pair.answer)
+        return await self._grade(self.get_grader(pair), side, pair.new.entry, pair.answer)
 
     async def _grade(
         self, grader: Grader, side: Side, new: Entry, answer: RightAnswer | None
@@ -433,7 +435,9 @@ class PairReader:
         if side.step == LAST_STEP and entry.grades is not None and entry.right_answer() == answer:
             return entry.grades.own
         try:
-            return await grader.grade(side.own.data, side.effects, answer, await grader.task(new))
+            return await grader.grade(
+                side.own.data, side.effects, answer, await grader.read_task(new)
+            )
         except UNGRADABLE:
             return "unmeasured"
 
@@ -447,7 +451,7 @@ def _is_edited(side: Side, run: OwnSteps) -> bool:
     return _may_be_edited(side) and not run.needs_human
 
 
-async def _side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
+async def _read_side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
     """Return a side with its output of a step, or None if that is unknown."""
     if (index := run.state.plan.index_of(step)) is None:
         return None
@@ -465,7 +469,7 @@ async def _side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
         own=own,
         step=step,
         spec=spec,
-        entered=await run.entered_value(index),
+        entered=await run.read_entered_value(index),
         final=final,
     )
 
@@ -491,7 +495,7 @@ def _is_stopped(entry: Entry) -> bool:
     return entry.status == "cancelled" or bool(stop_in(entry.reason))
 
 
-def _sorted_chunks(positions: Iterable[int]) -> Iterator[list[int]]:
+def _sort_into_chunks(positions: Iterable[int]) -> Iterator[list[int]]:
     ordered = sorted(positions)
     return (ordered[start : start + CHUNK_ROWS] for start in range(0, len(ordered), CHUNK_ROWS))
 

@@ -70,7 +70,9 @@ class RecordedCalls:
         """
         tools = [call for call in self._tool_calls() if not call.record.is_generated]
         rules = {(it.rule, it.arguments) for call in self.calls for it in call.verdicts if it.rule}
-        return Counter([(call.details.name, await self._key(call)) for call in tools] + [*rules])
+        return Counter(
+            [(call.details.name, await self._read_key(call)) for call in tools] + [*rules]
+        )
 
     async def read_receipts(self) -> tuple[Receipt, ...]:
         """Return the results of the effects that have succeeded."""
@@ -82,7 +84,7 @@ class RecordedCalls:
                 size += record.output.size
                 if size <= _MAX_BYTES:
                     name = call.details.name
-                    data = await self._data(call, record.output)
+                    data = await self._read_payload(call, record.output)
                     rules = tuple(it.rule for it in call.verdicts if it.outcome == "pass")
                     receipts[name, record.arguments] = Receipt(name, record.arguments, data, rules)
         return tuple(receipts.values())
@@ -103,29 +105,29 @@ class RecordedCalls:
             size += output.size + (view.size if view else 0)
             if size > _MAX_BYTES:
                 break
-            data = await self._data(call, output)
+            data = await self._read_payload(call, output)
             is_error = call.record.error is not None
             if is_error and decode_failure(data)[1] is not None:
                 continue  # An outage says nothing about the world.
             results.append(
                 RecordedResult(
                     name=call.details.name,
-                    key=await self._key(call),
+                    key=await self._read_key(call),
                     place=call.place,
                     step=call.step,
                     data=data,
-                    view=await self._data(call, view) if view else None,
+                    view=await self._read_payload(call, view) if view else None,
                     is_error=is_error,
                 )
             )
         return replace(scope, results=tuple(results))
 
-    async def _key(self, call: _Call) -> bytes:
+    async def _read_key(self, call: _Call) -> bytes:
         shown = call.details.arguments
-        data = await self._data(call, shown) if shown else None
+        data = await self._read_payload(call, shown) if shown else None
         return call_key(call.details.name, call.record.arguments, data)
 
-    async def _data(self, call: _Call, payload: Payload) -> bytes:
+    async def _read_payload(self, call: _Call, payload: Payload) -> bytes:
         return await payload_data(self.logs, call.run_id, payload, -1)
 
 

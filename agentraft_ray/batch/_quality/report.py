@@ -15,7 +15,7 @@ from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry, RowGrades
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "report_of"]
+__all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "summarize_rows"]
 
 _COLUMNS = {
     AT_ONCE: "at_once",
@@ -231,7 +231,7 @@ def _is_retried(entry: Entry) -> bool:
     return is_repeated and not entry.accepted.endswith(": vote")
 
 
-async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
+async def summarize_rows(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
     outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
     repaired, before, after, own, retried = (Counter[str]() for _ in range(5))

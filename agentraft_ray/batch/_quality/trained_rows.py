@@ -29,8 +29,8 @@ __all__ = [
     "add_rows",
     "content_columns",
     "content_keys",
+    "find_self_hosted_models",
     "is_id",
-    "models_of",
 ]
 
 _TABLE = "trained"
@@ -165,7 +165,7 @@ def _fields(logs: RunLogs, content: str) -> list[str]:
     return [name.hex()[:16] for name in logs.cipher.blob_names(bytes.fromhex(content))]
 
 
-def models_of(*verifiers: Verifier) -> list[ModelVerifier]:
+def find_self_hosted_models(*verifiers: Verifier) -> list[ModelVerifier]:
     """Return the self-hosted models among the verifiers and their members."""
     members = (member for verifier in verifiers for member in leaves_of(verifier))
     return [member for member in members if isinstance(member, ModelVerifier)]

@@ -13,10 +13,10 @@ from agentraft_ray.batch._reading.input import InputRow, Narrowing, comparable
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["DroppedColumns", "cells_of", "differing_columns", "stored_tasks"]
+__all__ = ["DroppedColumns", "differing_columns", "encode_cells", "read_stored_tasks"]
 
 
-async def stored_tasks(
+async def read_stored_tasks(
     logs: RunLogs, table: BatchTable, entries: Sequence[Entry]
 ) -> dict[int, TaskRecord]:
     """Return the task of each row's latest run by position. Rows without a log are omitted."""
@@ -25,16 +25,16 @@ async def stored_tasks(
     return {positions[run_id]: task for run_id, task in tasks.items()}
 
 
-def cells_of(task: TaskRecord) -> dict[str, bytes]:
+def encode_cells(task: TaskRecord) -> dict[str, bytes]:
     """Return the `comparable` value of each of a task's columns."""
     return {str(name): comparable(value) for name, value in decode_output(task.inputs).items()}
 
 
 def differing_columns(entry: Entry, old: TaskRecord, new: TaskRecord) -> set[str]:
     """Return the columns that differ between the task of a row's run and a new task."""
-    cells = cells_of(new)
+    cells = encode_cells(new)
     still_dropped = set(entry.dropped) - cells.keys()
-    return {name for name, _ in cells_of(old).items() ^ cells.items()} - still_dropped
+    return {name for name, _ in encode_cells(old).items() ^ cells.items()} - still_dropped
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,21 +51,21 @@ class DroppedColumns:
         has_dropped = bool(self.settings.columns or self.removed or entry.dropped)
         return self.settings.id_column is not None and has_dropped
 
-    async def narrowed(self, pairs: Sequence[tuple[Entry, InputRow]]) -> dict[int, InputRow]:
+    async def find_narrowed(self, pairs: Sequence[tuple[Entry, InputRow]]) -> dict[int, InputRow]:
         """Return rows that only lose or regain such columns, with a `Narrowing`, by position."""
         changed = [
             (entry, row)
             for entry, row in pairs
             if entry.content != row.content and self.may_apply_to(entry)
         ]
-        tasks = await stored_tasks(self.logs, self.table, [entry for entry, _ in changed])
+        tasks = await read_stored_tasks(self.logs, self.table, [entry for entry, _ in changed])
         found = {}
         for entry, row in changed:
             old = tasks.get(entry.position)
             if old is None or row.task is None or old.goal != row.task.goal:
                 continue
             names = differing_columns(entry, old, row.task)
-            restored = tuple(cells_of(row.task).keys() & entry.dropped) if entry.dropped else ()
+            restored = tuple(encode_cells(row.task).keys() & entry.dropped) if entry.dropped else ()
             if (names or restored) and all(
                 name in self.removed or not self.settings.reads(name) for name in names
             ):

@@ -30,7 +30,7 @@ from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encod
 from agentraft_ray._values.file import File, with_pages
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._columns.schema import with_locations
-from agentraft_ray.batch._reading.layout import labels_of, layout_of
+from agentraft_ray.batch._reading.layout import infer_layout, read_index_labels
 from agentraft_ray.batch._reading.sources import Document, Unreadable, is_repeatable, open_source
 from agentraft_ray.batch._results import error_cause
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
@@ -49,7 +49,7 @@ __all__ = [
     "RowReader",
     "comparable",
     "digest_content",
-    "encoded_answer",
+    "encode_answer",
     "is_content_id",
     "text_of_id",
 ]
@@ -246,10 +246,10 @@ class RowReader:
             if opened.release is not None:
                 opened.release()
             raise
-        first = [*map(self._selected, self._ahead)]
-        self.layout = layout_of(source, opened.schema, first, settings.reads)
+        first = [*map(self._select_columns, self._ahead)]
+        self.layout = infer_layout(source, opened.schema, first, settings.reads)
         self.columns: set[object] = set()
-        self._labels = labels_of(source)
+        self._labels = read_index_labels(source)
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
         self._seen = sqlite3.connect("", check_same_thread=False)
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
@@ -267,7 +267,7 @@ class RowReader:
                 return digest_of_parts(rules, *(file.digest(advance) for file in self._tables))
         return None
 
-    def expected_tasks(self) -> Inputs | None:
+    def estimate_tasks(self) -> Inputs | None:
         """Estimate the number and size of all tasks before the first `read`, or return None.
 
         The first rows stand for all rows. No row is consumed, and no document is read.
@@ -276,7 +276,7 @@ class RowReader:
         sizes = []
         for record in self._ahead:
             with contextlib.suppress(AgentRaftError):
-                cells = with_locations(_cell(dict(_cells_of(self._selected(record)))))
+                cells = with_locations(_cell(dict(_as_mapping(self._select_columns(record)))))
                 sizes.append(len(encode_output(cells, TASK_INPUTS)))
         if rows is None or not sizes:
             return None
@@ -315,7 +315,7 @@ class RowReader:
                     str(name): None
                     for record in self._ahead
                     if not more and isinstance(record, with_names)
-                    for name in _cells_of(record)
+                    for name in _as_mapping(record)
                 }
                 if names:
                     fix = (
@@ -334,21 +334,21 @@ class RowReader:
             if found["escape"] or not found["name"]:
                 continue
             names = {found["name"], re.split(r"[.\[!:|]", found["name"])[0].strip()}
-            if any(names & _cells_of(record).keys() for record in self._ahead):
+            if any(names & _as_mapping(record).keys() for record in self._ahead):
                 raise InvalidConfig(
                     f"goal must not have a placeholder for a column, got {found[0]!r:.100}, which "
                     "would not be filled in. Move it to the prompt of llm(), or give each row its "
                     "own goal in a column 'goal'."
                 )
 
-    def _selected(self, record: Any) -> Any:
+    def _select_columns(self, record: Any) -> Any:
         """Return a record with only the columns that the batch reads."""
         if self._settings.columns is None or not isinstance(record, Task | Mapping):
             return record
         if isinstance(record, Document):  # Its only column is selected.
             return record
         reads = self._settings.reads
-        cells = {name: cell for name, cell in _cells_of(record).items() if reads(str(name))}
+        cells = {name: cell for name, cell in _as_mapping(record).items() if reads(str(name))}
         return Task(record.goal, cells, record.id) if isinstance(record, Task) else cells
 
     async def chunks(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
@@ -360,7 +360,7 @@ class RowReader:
         """Return the next rows, or an empty list at the end."""
         records = self._ahead or self._take()
         self._ahead = []
-        return [self._row(self._selected(record), salt) for record in records]
+        return [self._row(self._select_columns(record), salt) for record in records]
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
         row_id = None
@@ -377,11 +377,11 @@ class RowReader:
             else:
                 task = self._task(record)
                 row_id = text_of_id(task.inputs.get(column) if column else task.id)
-                task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
+                task = Task(_validate_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
                 self.columns.update(task.inputs)
                 data = _encode_content(stored)
-                answer = encoded_answer(known)
+                answer = encode_answer(known)
         except AgentRaftError as error:
             failure = error_cause(error)
             problem = failure["cause"], failure["reason"]
@@ -419,8 +419,8 @@ class RowReader:
             cause=cause,
             reason=reason,
             answer=answer,
-            rejected_task=_rejected_task(record) if keeps_cells else None,
-            label=None if self._labels is None else _encoded_label(next(self._labels)),
+            rejected_task=_build_rejected_task(record) if keeps_cells else None,
+            label=None if self._labels is None else _encode_label(next(self._labels)),
             is_document=isinstance(record, Document) and not cause,
         )
 
@@ -452,23 +452,23 @@ def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
     return Task(record.goal, cells, record.id) if isinstance(record, Task) else cells, answer
 
 
-def encoded_answer(cell: Any) -> bytes | None:
+def encode_answer(cell: Any) -> bytes | None:
     """Return the encoded known answer in a cell, or None if the cell is blank."""
     answer = _cell(cell)
     is_blank = answer is None or (isinstance(answer, str) and not answer.strip())
     return None if is_blank else encode_output(answer, TASK_INPUTS)
 
 
-def _cells_of(record: Any) -> Mapping[Any, Any]:
+def _as_mapping(record: Any) -> Mapping[Any, Any]:
     if isinstance(record, Task):
         return record.inputs
     return record if isinstance(record, Mapping) else {"item": record}
 
 
-def _rejected_task(record: Any) -> TaskRecord:
+def _build_rejected_task(record: Any) -> TaskRecord:
     """Return the cells of an invalid row that can be stored, for the table of results."""
     cells: dict[Any, Any] = {}
-    for name, value in _cells_of(record).items():
+    for name, value in _as_mapping(record).items():
         with contextlib.suppress(AgentRaftError):
             cell = {name: with_locations(_cell(value))}
             if len(encode_output(cell, TASK_INPUTS)) <= _MAX_REJECTED_BYTES:
@@ -476,14 +476,14 @@ def _rejected_task(record: Any) -> TaskRecord:
     return TaskRecord("", encode_output(cells, TASK_INPUTS), "")
 
 
-def _encoded_label(label: object) -> bytes:
+def _encode_label(label: object) -> bytes:
     try:
         return encode_output(_cell(label))
     except AgentRaftError:  # For example a period or an interval.
         return encode_output(str(label))
 
 
-def _checked_goal(goal: object) -> str:
+def _validate_goal(goal: object) -> str:
     if not isinstance(goal, str):
         raise InvalidConfig(
             f"The goal of a row must be a string, got {type(goal).__name__}. Pass goal= to set it "
@@ -500,7 +500,7 @@ def _has_column(record: Any, column: str) -> bool:
 
 def _stable_text(record: Any) -> str:
     """Describe a row that cannot be encoded, without the addresses that `repr` may contain."""
-    cells = _cells_of(record)
+    cells = _as_mapping(record)
     return repr(
         [
             (

@@ -16,7 +16,7 @@ from agentraft_ray.batch._reading.sources import index_columns, is_frame
 from agentraft_ray.checkpoint._batches.table import BatchTable, Transaction
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Layout", "labels_of", "layout_of"]
+__all__ = ["Layout", "infer_layout", "read_index_labels"]
 
 _FIELD = "layout"
 
@@ -56,7 +56,7 @@ class Layout(msgspec.Struct, omit_defaults=True):
             await table.transact(write)
 
 
-def layout_of(
+def infer_layout(
     source: Any, schema: Any, first: Sequence[Any], reads: Callable[[str], bool]
 ) -> Layout:
     """Return the layout of an input, given its Arrow schema or None, and its first records."""
@@ -90,7 +90,7 @@ def _frame_schema(frame: Any) -> Any:
     return None
 
 
-def labels_of(source: Any) -> Iterator[Any] | None:
+def read_index_labels(source: Any) -> Iterator[Any] | None:
     """Return the labels of a data frame's index, or None if they only count the rows."""
     if not is_frame(source) or source.index.equals(sys.modules["pandas"].RangeIndex(len(source))):
         return None

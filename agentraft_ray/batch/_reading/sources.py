@@ -428,7 +428,7 @@ def _has_early_date(value: object) -> bool:
     return isinstance(value, dt.date) and value.year < _FIRST_PORTABLE_YEAR
 
 
-def _decompressed(raw: IO[bytes], name: str) -> Any:
+def _decompress(raw: IO[bytes], name: str) -> Any:
     if not _is_compressed(name):
         return raw
     if name.lower().endswith(".gz"):
@@ -443,7 +443,7 @@ def _decompressed(raw: IO[bytes], name: str) -> Any:
 def _open_text(file: InputFile) -> Iterator[IO[str]]:
     newline = "\n" if _format(file.name) == "jsonl" else ""
     with file.open() as raw:
-        stream = _decompressed(raw, file.name)
+        stream = _decompress(raw, file.name)
         with io.TextIOWrapper(stream, "utf-8-sig", "surrogateescape", newline) as text:
             yield text
 

@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
 
-__all__ = ["REVIEWABLE", "BulkReview", "bulk_waits", "change_rows", "review_rows"]
+__all__ = ["REVIEWABLE", "BulkReview", "change_rows", "find_bulk_waits", "review_rows"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -46,7 +46,7 @@ class BulkReview:
 
     async def find_waits(self, entry: Entry, run_id: str) -> list[WaitView]:
         """Return the waits of a row that the decision covers."""
-        return await bulk_waits(self.client, run_id, entry.cause if self.is_by_cause else None)
+        return await find_bulk_waits(self.client, run_id, entry.cause if self.is_by_cause else None)
 
     async def decide(self, wait: WaitView) -> AgentRaftError | None:
         """Decide one wait, or return the error for which it is skipped. Raises StoreError."""
@@ -124,7 +124,7 @@ async def change_rows(
     return count
 
 
-async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[WaitView]:
+async def find_bulk_waits(client: Client, run_id: str, cause: str | None) -> list[WaitView]:
     """Return the waiting outputs and step starts of a row's run and its descendants.
 
     If the row was selected by its `cause`, its other and later waits are omitted.

@@ -24,7 +24,7 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.limits import publish_budget
 from agentraft_ray.batch._rows.new_checks import NewChecks
-from agentraft_ray.batch._rows.outcomes import entry_with, outcome_from
+from agentraft_ray.batch._rows.outcomes import build_outcome, entry_with
 from agentraft_ray.batch._rows.reruns import UNSELECTED, list_versions
 from agentraft_ray.batch._rows.versions import PipelineVersion, version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
@@ -117,7 +117,7 @@ class Generations:
         if state.finished is None:
             await self._cancel(run_id, redo.by)
             state = await client.logs.fold(run_id)
-        last = entry_with(entry, await outcome_from(client, state))
+        last = entry_with(entry, await build_outcome(client, state))
         if task is not None and last.has_effects and not redo.is_named:
             return entry  # The plan did not know about this effect yet.
         generation = await retry(
@@ -164,18 +164,18 @@ class Generations:
             or ((redo.discards or redo.forgets) and state.committed < state.plan.size)
             or state.plan.definition_id != self._plan.definition_id
             or (self._plan.covered - state.plan.covered and state.committed < state.plan.size)
-            or await self._changed_steps(entry, state)
+            or await self._find_changed_steps(entry, state)
             # A fork from before a crash has already replaced the run.
             or await self.coordinator.client.store.meta(following) is not None
         )
 
-    async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
+    async def _find_changed_steps(self, entry: Entry, state: RunState) -> set[str]:
         """Return the steps with a stored output that is wrong, or that another version produced."""
         old = state.plan
         new = self._plan
         logs = self.coordinator.client.logs
         version = version_after(entry, state.versions)
-        edited = await self.version.changed_steps(self.table, version)
+        edited = await self.version.find_changed_steps(self.table, version)
         before, after = (
             {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}
             for plan in (old, new)
@@ -230,12 +230,12 @@ class Generations:
         """Create the next run of a row unless it exists, and return its generation."""
         client = self.coordinator.client
         plan = self._plan
-        changed = await self._changed_steps(entry, origin) | {redo.step}
+        changed = await self._find_changed_steps(entry, origin) | {redo.step}
         kept = set(map(origin.plan.name, filter(origin.is_committed, range(origin.plan.size))))
         kept = kept - changed if task is None or is_same(task, origin.task) else set()
         names = map(plan.name, range(plan.size))
         step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
-        if checked := await self._new_checks.kept(entry, redo, origin):
+        if checked := await self._new_checks.find_kept_outputs(entry, redo, origin):
             step = checked.first_missing(plan)
         wanted = (step, task or origin.task, plan.definition_id)
         generation = entry.generation + 1

@@ -170,7 +170,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
     head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
-    mark = Mark.FAILED if is_blocked else _mark_of(new, totals)
+    mark = Mark.FAILED if is_blocked else _classify_ending(new, totals)
     if new.is_unverified and not is_blocked:  # Each run of the batch tries its verifier again.
         mark = Mark.OPEN if old.is_unverified else Mark.FAILED
     # A row that continues after a human's decision is not admitted again.
@@ -227,11 +227,11 @@ def _count_disputes(head: Head, texts: Collection[str]) -> None:
         return
     counts = Counter(dict(head.disputed)) + Counter(texts)
     head.disputed = tuple(counts.most_common(_MAX_DISPUTED_FIELDS))
-    if max(counts.values()) >= _MIN_RECENT and _disputed_field(head):
+    if max(counts.values()) >= _MIN_RECENT and _describe_disputed_field(head):
         pause(head, "disputed_field", _advice(head), head.last_failure)
 
 
-def _disputed_field(head: Head) -> str:
+def _describe_disputed_field(head: Head) -> str:
     """Describe the text field that most rows dispute, or return ""."""
     name, count = head.disputed[0] if head.disputed else ("", 0)
     rows = head.ended - head.disputed_since
@@ -243,7 +243,7 @@ def _disputed_field(head: Head) -> str:
     )
 
 
-def _mark_of(entry: Entry, totals: RunTotals) -> Mark:
+def _classify_ending(entry: Entry, totals: RunTotals) -> Mark:
     if totals.is_undecided_again:  # Its samples were counted when they were drawn.
         return Mark.OPEN
     if entry.status == "failed" or (entry.status == "waiting" and "reject" in totals.verdicts):
@@ -306,7 +306,7 @@ def check_canary(head: Head) -> None:
 
 def _advice(head: Head) -> str:
     rate = head.settings.max_failure_rate
-    disputed = _disputed_field(head)
+    disputed = _describe_disputed_field(head)
     remedy = (
         "set max_failure_rate=1" if rate is None or disputed else f"raise max_failure_rate={rate:g}"
     )

@@ -26,22 +26,24 @@ class NewChecks:
     compiled: CompiledPipeline | None  # None in a process that only queues rows
     _changes: dict[str, tuple[set[str], set[str]]] = field(default_factory=dict)
 
-    async def _changed(self, ids: str) -> tuple[set[str], set[str]]:
-        """Return the `changed_work` and the `changed_steps` since a row's version."""
+    async def _find_changes(self, ids: str) -> tuple[set[str], set[str]]:
+        """Return the results of `find_changed_work` and `find_changed_steps` for a version."""
         if ids not in self._changes:
             self._changes[ids] = (
-                await self.version.changed_work(self.table, ids),
-                await self.version.changed_steps(self.table, ids),
+                await self.version.find_changed_work(self.table, ids),
+                await self.version.find_changed_steps(self.table, ids),
             )
         return self._changes[ids]
 
-    async def kept(self, entry: Entry, redo: Redo, state: RunState) -> KeptOutputs | None:
+    async def find_kept_outputs(
+        self, entry: Entry, redo: Redo, state: RunState
+    ) -> KeptOutputs | None:
         """Return the outputs that the row's next run keeps, or None if it checks none."""
         if entry.input_changed or redo.fresh or redo.forgets or redo.has_undone:
             return None
         if entry.moved and not is_same(entry.moved, state.task):
             return None
-        edited, parents = await self._changed(version_after(entry, state.versions))
+        edited, parents = await self._find_changes(version_after(entry, state.versions))
         edited = {*edited, redo.step}
         if self.compiled is not None:
             edited.update(await unreadable_outputs(self.logs, state.run_id, self.compiled))
@@ -54,7 +56,7 @@ class NewChecks:
         plan = self.version.plan
         if entry.version == self.version.id or redo.step:
             return False
-        if redo.status == "succeeded" and (await self._changed(entry.version))[0]:
+        if redo.status == "succeeded" and (await self._find_changes(entry.version))[0]:
             return False  # This saves reading the logs after an edit of a prompt.
         try:
             state = await self.logs.fold(self.table.run_id(entry))
@@ -63,5 +65,5 @@ class NewChecks:
         needed = set(map(state.plan.name, filter(state.has_started, range(state.plan.size))))
         if redo.status != "waiting":
             needed = set(map(plan.name, range(plan.size)))
-        kept = await self.kept(entry, redo, state)
+        kept = await self.find_kept_outputs(entry, redo, state)
         return kept is not None and needed <= kept.steps

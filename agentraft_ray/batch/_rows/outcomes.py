@@ -56,16 +56,16 @@ __all__ = [
     "FINISHED",
     "GONE",
     "RunOutcome",
-    "applied",
     "as_withdrawn",
-    "decided_rows",
+    "build_outcome",
     "entry_with",
+    "fail_unreadable_row",
+    "find_decided_rows",
     "is_unchecked_correction",
-    "lost",
     "objection_cause",
-    "outcome_from",
     "read_outcome",
     "read_output",
+    "record_outcome_and_check_limits",
     "refresh",
     "refresh_rows",
     "wait_cause",
@@ -97,10 +97,10 @@ class RunOutcome:
 
 async def read_outcome(client: Client, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
-    return await outcome_from(client, await client.logs.fold(run_id))
+    return await build_outcome(client, await client.logs.fold(run_id))
 
 
-async def outcome_from(client: Client, state: RunState) -> RunOutcome:
+async def build_outcome(client: Client, state: RunState) -> RunOutcome:
     """Return the outcome of a run, including its output and effects."""
     result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(
@@ -201,7 +201,7 @@ def _is_retried_outside(entry: Entry, totals: RunTotals) -> bool:
     return is_reopened and not (entry.is_undecided or totals.needs_value or totals.decided)
 
 
-def applied(
+def record_outcome_and_check_limits(
     run: Entry,
     outcome: RunOutcome,
     head: Head,
@@ -284,7 +284,7 @@ def is_unchecked_correction(decision: HumanDecision) -> bool:
 
 def _result_cause(result: RunResult) -> Cause:
     culprit = result.error_fields.get("culprit", "")
-    cause = with_culprit(_cause_of(result), culprit)
+    cause = with_culprit(_format_cause(result), culprit)
     reason = (result.error or "").removeprefix(f"{MaxRetriesExceeded.__name__}: ")
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
@@ -297,7 +297,7 @@ def _result_cause(result: RunResult) -> Cause:
     return Cause(cause_kind=kind, cause=cause, reason=shorten(reason), culprit=culprit)
 
 
-def _cause_of(result: RunResult) -> str:
+def _format_cause(result: RunResult) -> str:
     if result.status in ("succeeded", "running"):
         return ""
     is_exhausted = result.error_kind == MaxRetriesExceeded.__name__
@@ -319,7 +319,9 @@ def _json(value: object) -> str:
     return shorten(json.dumps(json_value(value), ensure_ascii=False))
 
 
-def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry | None:
+def fail_unreadable_row(
+    error: AgentRaftError, run: Entry, head: Head, entry: Entry
+) -> Entry | None:
     """Return an unfinished row marked as failed, because its log is expired or unreadable."""
     if entry.generation != run.generation or entry.status in FINISHED or entry.redo is not None:
         return None
@@ -352,12 +354,15 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
             async with reads:
                 outcome = await read_outcome(client, table.run_id(entry))
         except (RunExpired, RunNotFound, LogCorrupted) as error:
-            await table.update(entry.position, partial(lost, error, entry))
+            await table.update(entry.position, partial(fail_unreadable_row, error, entry))
         else:
             # The row keeps its status during a short wait, such as for an open breaker.
             is_short_wait = entry.status == "running" and not waits_only_for_humans(outcome.waits)
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
-            await table.update(entry.position, partial(applied, entry, outcome, **overrides))
+            await table.update(
+                entry.position,
+                partial(record_outcome_and_check_limits, entry, outcome, **overrides),
+            )
 
     await asyncio.gather(
         *map(
@@ -371,7 +376,7 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
     )
 
 
-async def decided_rows(
+async def find_decided_rows(
     client: Client, table: BatchTable, pending: Sequence[str] = ()
 ) -> list[Entry]:
     """Return the rows with a decision in their inbox, or with one of the runs in `pending`."""

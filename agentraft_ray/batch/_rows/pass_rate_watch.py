@@ -52,14 +52,14 @@ def note_repair(head: Head, position: int) -> None:
         head.pass_rate_drop = PassRateDrop(watched_from=head.first_ends.end)
 
 
-def _passed_before(ends: FirstEnds, position: int) -> int:
+def _count_passed_before(ends: FirstEnds, position: int) -> int:
     return ends.passed_before + ends.count(Mark.PASSED, range(ends.start, position))
 
 
 def _has_dropped(ends: FirstEnds, window: range) -> bool:
     size = len(window)
     failed = ends.count(Mark.FAILED, window)
-    passed_before = _passed_before(ends, window.start)
+    passed_before = _count_passed_before(ends, window.start)
     if (size - failed) / size >= _DROPPED_SHARE * passed_before / window.start:
         return False
     failed_before = window.start - passed_before
@@ -69,13 +69,13 @@ def _has_dropped(ends: FirstEnds, window: range) -> bool:
 def _has_recovered(ends: FirstEnds, position: int) -> bool:
     """Return True if the rows just before a position have passed at about the usual rate."""
     recent = range(max(ends.start, position - _WINDOW_ROWS), position)
-    usual = _passed_before(ends, position) / position
+    usual = _count_passed_before(ends, position) / position
     return ends.count(Mark.PASSED, recent) >= _RECOVERED_SHARE * usual * _WINDOW_ROWS
 
 
 def _describe_drop(ends: FirstEnds, window: range) -> PassRateDrop:
     failed = frozenset(at for at in window if ends.marks[at - ends.start] == Mark.FAILED)
-    earlier = 100 * _passed_before(ends, window.start) / window.start
+    earlier = 100 * _count_passed_before(ends, window.start) / window.start
     warning = (
         f"The share of rows that pass has fallen. {len(failed)} of the {len(window)} rows from "
         f"position {window.start:,} did not pass, although {earlier:.0f} % of the earlier rows "

@@ -12,22 +12,22 @@ from agentraft_ray.checkpoint._batches.right_answers import Supplied
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
 __all__ = [
-    "cancelled",
-    "claimed",
-    "compared",
+    "cancel_entry",
+    "claim_for_job",
     "is_held",
-    "left",
+    "mark_gone",
     "may_store_same_task",
-    "placed",
-    "queued",
-    "registered",
+    "queue_rerun",
+    "record_input_change",
+    "record_place",
+    "register_row",
     "with_duplicate",
 ]
 
 _MAX_DUPLICATES = 256
 
 
-def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
+def register_row(old: Entry | None, row: InputRow, position: int) -> Entry:
     """Return the entry for a row that a driver is about to run. A new row gets `position`."""
     if old is None or not (old.has_run or old.status == "cancelled"):
         entry = Entry(
@@ -52,23 +52,23 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
         if old is not None and (old.replies or old.prepaid != NOTHING):
             paid = old.prepaid
             entry = replace(entry, replies=old.replies, prepaid=paid, cost=paid, charged=paid)
-        return placed(entry, row)
+        return record_place(entry, row)
     if old.correction is not None and old.correction.task is not None:
         return old
     # Corrections were applied before, so other content is a duplicate id.
-    return compared(old, replace(row, task=None))
+    return record_input_change(old, replace(row, task=None))
 
 
-def placed(entry: Entry, row: InputRow) -> Entry:
+def record_place(entry: Entry, row: InputRow) -> Entry:
     """Return an entry with the row's place in a complete input. Other inputs move no row."""
     if row.rank is None:
         return entry
     return replace(entry, rank=None if row.rank == entry.position else row.rank, label=row.label)
 
 
-def compared(entry: Entry, row: InputRow) -> Entry:
+def record_input_change(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
-    entry = _returned(entry)
+    entry = _mark_returned(entry)
     known = entry.correction
     redo = entry.redo
     if row.narrowing is not None and row.narrowing.content == entry.content:
@@ -87,7 +87,7 @@ def compared(entry: Entry, row: InputRow) -> Entry:
             entry = replace(entry, moved=row.task if _needs_task(entry, row.task) else None)
         grades = entry.grades if row.answer == entry.answer else None
         entry = replace(entry, correction=None, answer=row.answer, grades=grades)
-        return _unqueued(entry) if redo and redo.origin == "input" else entry
+        return _dequeue(entry) if redo and redo.origin == "input" else entry
     if redo and (known is None or known.content != row.content):
         redo = replace(redo, is_named=False)  # The user selected the row with another input.
     return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
@@ -102,18 +102,18 @@ def _for_content(entry: Entry, content: bytes) -> dict[str, Supplied]:
     }
 
 
-def left(entry: Entry) -> Entry:
+def mark_gone(entry: Entry) -> Entry:
     """Return the entry of a row that a complete input lacks. Its unfinished run is withdrawn."""
     if entry.is_gone:  # The user may have retried it by id since.
         return entry
     is_stopped = entry.status == "pending" and entry.redo and entry.redo.origin == "budget"
-    entry = _unqueued(replace(entry, is_gone=True))
+    entry = _dequeue(replace(entry, is_gone=True))
     if entry.status in ("succeeded", "cancelled") or entry.is_invalid:
         return entry
     return as_withdrawn(replace(entry, left_as="pending" if is_stopped else entry.status))
 
 
-def _restored(entry: Entry) -> Entry:
+def _undo_withdrawal(entry: Entry) -> Entry:
     """Return an entry whose run may continue again."""
     if entry.left_as is not None and entry.cause == GONE:
         # A driver resumes such a row, and records its wait.
@@ -122,12 +122,12 @@ def _restored(entry: Entry) -> Entry:
     return replace(entry, left_as=None)
 
 
-def _returned(entry: Entry) -> Entry:
+def _mark_returned(entry: Entry) -> Entry:
     """Return the entry of a row that the input has. A run that has failed meanwhile is retried."""
     if not entry.is_gone:
         return entry
     is_interrupted = entry.status == "failed" and entry.left_as not in (None, "failed")
-    entry = _restored(replace(entry, is_gone=False))
+    entry = _undo_withdrawal(replace(entry, is_gone=False))
     return replace(entry, status="pending", redo=Redo(origin="return")) if is_interrupted else entry
 
 
@@ -146,7 +146,7 @@ def _needs_task(entry: Entry, task: TaskRecord) -> bool:
     return may_restart or not {*task.locations} <= {*entry.locations}
 
 
-def claimed(entry: Entry, row: InputRow, job: str) -> Entry:
+def claim_for_job(entry: Entry, row: InputRow, job: str) -> Entry:
     """Return an entry that records the first content from a job, except for a known duplicate."""
     is_duplicate = row.content != entry.content and row.content in entry.duplicates
     is_claimed = entry.claim is not None and entry.claim[0] == job
@@ -159,15 +159,15 @@ def with_duplicate(entry: Entry, row: InputRow) -> Entry:
     return replace(entry, duplicates=tuple(contents)[:_MAX_DUPLICATES])
 
 
-def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
+def queue_rerun(entry: Entry, request: Redo | None, version: str) -> Entry:
     """Return an entry that is queued if it must run again. `request` is set if it is selected."""
     redo = request or entry.redo
     if is_held(entry, redo):
-        return _unqueued(entry)
+        return _dequeue(entry)
     if entry.left_as is not None:
         if request is None or not entry.has_run:
             return entry
-        entry = _restored(entry)
+        entry = _undo_withdrawal(entry)
     if not entry.has_run:
         is_revived = request is not None and entry.status == "cancelled"
         return replace(entry, status="pending", cause="", reason="") if is_revived else entry
@@ -194,19 +194,19 @@ def is_held(entry: Entry, redo: Redo | None) -> bool:
     return entry.is_gone or (entry.input_changed and (entry.has_effects or is_cancelled))
 
 
-def _unqueued(entry: Entry) -> Entry:
+def _dequeue(entry: Entry) -> Entry:
     if entry.redo is None or entry.status != "pending":
         return entry
     return replace(entry, status=entry.redo.status, redo=None)
 
 
-def cancelled(entry: Entry) -> Entry:
+def cancel_entry(entry: Entry) -> Entry:
     """Return the entry after cancellation. Cancelling a retry restores the previous status."""
     if entry.left_as == "pending" and not entry.has_run:
-        entry = _restored(entry)
+        entry = _undo_withdrawal(entry)
     redo = entry.redo
     if entry.status != "pending" or (redo is not None and redo.origin != "budget"):
-        return _unqueued(entry)
+        return _dequeue(entry)
     when = "before it started" if redo is None else "after the batch's budget stopped it"
     reason = f"The row was cancelled {when}."
     return replace(entry, status="cancelled", cause="RunCancelled", reason=reason, redo=None)

@@ -17,18 +17,18 @@ from agentraft_ray.checkpoint._batches.right_answers import (
 )
 from agentraft_ray.checkpoint._batches.table import Entry
 
-__all__ = ["effects_of", "labelled", "mark_of", "with_added", "with_reviewed"]
+__all__ = ["add_label", "digest_output", "list_effects", "with_added", "with_reviewed"]
 
 _MARK_BYTES = 12
 
 
-def effects_of(entry: Entry) -> list[str]:
+def list_effects(entry: Entry) -> list[str]:
     """Return the name and arguments of each effect that a row's run has made, in sorted order."""
     made = (effect for effect in entry.effects if effect.status not in ("failed", "undone"))
     return sorted(f"{effect.name} {effect.arguments}" for effect in made)
 
 
-def mark_of(output: bytes, effects: list[str]) -> bytes:
+def digest_output(output: bytes, effects: list[str]) -> bytes:
     """Return the key of a human's judgment of an encoded output with its effects."""
     value = equality_digest(decode_output(output))
     return digest_of_parts(value, *map(str.encode, effects))[:_MARK_BYTES]
@@ -36,19 +36,19 @@ def mark_of(output: bytes, effects: list[str]) -> bytes:
 
 def with_added(entry: Entry, value: bytes) -> Entry:
     """Return a row with an encoded answer from a table."""
-    supplied = replace(_supplied(entry, LAST_STEP, entry.content), added=value)
+    supplied = replace(_get_supplied(entry, LAST_STEP, entry.content), added=value)
     return _with_supplied(entry, LAST_STEP, supplied)
 
 
 def with_reviewed(entry: Entry, value: bytes, at: float) -> Entry:
     """Return a row with a reviewer's encoded value, unless it has a label from after `at`."""
-    known = _supplied(entry, LAST_STEP, entry.content).human
+    known = _get_supplied(entry, LAST_STEP, entry.content).human
     if known is not None and known.at >= at:
         return entry
-    return labelled(entry, value, {}, source="review", at=at)
+    return add_label(entry, value, {}, source="review", at=at)
 
 
-def labelled(
+def add_label(
     entry: Entry,
     value: bytes | None,
     marks: Mapping[bytes, bool],
@@ -65,7 +65,7 @@ def labelled(
     Args:
         entry: The row.
         value: The encoded right output, or None if the human has only judged outputs.
-        marks: Whether the judged outputs are right, by their `mark_of`.
+        marks: Whether the judged outputs are right, by the result of `digest_output`.
         source: The origin of the label.
         at: Its Unix time.
         step: The name of an earlier step that the label is about.
@@ -73,13 +73,13 @@ def labelled(
         draw: See `RightAnswer`.
         is_revision: Whether the label withdraws the latest label.
     """
-    supplied = _supplied(entry, step, content or entry.content)
+    supplied = _get_supplied(entry, step, content or entry.content)
     known = RightAnswer() if is_revision else supplied.human or RightAnswer()
-    effects = effects_of(entry) if step == LAST_STEP else []
+    effects = list_effects(entry) if step == LAST_STEP else []
     if value is not None:
         known = known.with_value(value)
-        known.marks.pop(mark_of(value, effects), None)
-    elif known.value is not None and marks.get(mark_of(known.value, effects)) is False:
+        known.marks.pop(digest_output(value, effects), None)
+    elif known.value is not None and marks.get(digest_output(known.value, effects)) is False:
         known = known.with_value(None)
     known = replace(
         known,
@@ -92,7 +92,7 @@ def labelled(
     return _with_supplied(entry, step, replace(supplied, human=known))
 
 
-def _supplied(entry: Entry, step: str, content: bytes) -> Supplied:
+def _get_supplied(entry: Entry, step: str, content: bytes) -> Supplied:
     found = entry.supplied.get(step)
     return found if found is not None and found.content == content else Supplied(content)
 

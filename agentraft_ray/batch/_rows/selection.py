@@ -11,7 +11,7 @@ from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, BatchRow, R
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, key_of
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["RowFilter", "Selection", "may_select_unread", "positions_of", "statuses_of"]
+__all__ = ["RowFilter", "Selection", "may_select_unread", "resolve_positions", "resolve_statuses"]
 
 # The statuses of outcomes without success, so that their selection reads no other rows.
 _STATUSES: dict[RowOutcome, tuple[RowStatus, ...]] = {
@@ -94,12 +94,12 @@ class Selection:
         if self.positions is None:
             chunks = self.table.scan(self.statuses, start)
         else:
-            chunks = _entries_at(self.table, sorted(at for at in self.positions if at >= start))
+            chunks = _read_entries(self.table, sorted(at for at in self.positions if at >= start))
         async for chunk in chunks:
             yield [entry for entry in chunk if await self.matches(entry)]
 
 
-def statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
+def resolve_statuses(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
     """Validate a filter, and return the statuses of `among` that it selects."""
     if unknown := set(filters) - set(RowFilter.__annotations__):
         raise TypeError(
@@ -130,14 +130,14 @@ def may_select_unread(filters: RowFilter, size: int) -> bool:
     """Return True if a filter without ids may match a new row after the first `size` rows."""
     positions = filters.get("positions")
     return (
-        bool(statuses_of(filters, ["pending"]))
+        bool(resolve_statuses(filters, ["pending"]))
         and filters.get("ids") is None
         and (positions is None or any(int(position) >= size for position in positions))
         and not any(map(filters.get, ("cause", "changed", "stale", "blocked", "wrong")))
     )
 
 
-async def positions_of(
+async def resolve_positions(
     table: BatchTable, filters: RowFilter, *, requires_ids: bool
 ) -> set[int] | None:
     """Return the positions that a filter names, directly or by id, or None if it names none."""
@@ -157,8 +157,8 @@ async def positions_of(
         keys = list(by_key)
         for start in range(0, len(keys), CHUNK_ROWS):
             chunk = keys[start : start + CHUNK_ROWS]
-            current = dict(zip(chunk, await table.current_keys(head, chunk), strict=True))
-            known = await table.positions_of([*current.values()])
+            current = dict(zip(chunk, await table.resolve_keys(head, chunk), strict=True))
+            known = await table.find_positions([*current.values()])
             unknown = [by_key[key] for key in chunk if current[key] not in known]
             if requires_ids and unknown:
                 raise InvalidConfig(
@@ -169,6 +169,6 @@ async def positions_of(
     return positions
 
 
-async def _entries_at(table: BatchTable, positions: Sequence[int]) -> AsyncIterator[list[Entry]]:
+async def _read_entries(table: BatchTable, positions: Sequence[int]) -> AsyncIterator[list[Entry]]:
     for start in range(0, len(positions), CHUNK_ROWS):
         yield await table.entries(positions[start : start + CHUNK_ROWS])

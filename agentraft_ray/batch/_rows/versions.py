@@ -12,7 +12,7 @@ from agentraft_ray._util.version_ids import covers
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 
-__all__ = ["PipelineVersion", "has_same_work", "mixed_rows", "version_after"]
+__all__ = ["PipelineVersion", "count_mixed_rows", "has_same_work", "version_after"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class PipelineVersion:
         plan = plan_of(msgpack.decode(spec, type=PlanSpec))
         return cls(version, msgpack.decode(steps), "", msgpack.decode(work or steps), plan)
 
-    def added_to(self, ids: str) -> str:
+    def append_to(self, ids: str) -> str:
         """Return the version of a row that has run under `ids`, and continues under this one."""
         return ids if self.id in ids.split("+") else f"{ids}+{self.id}"
 
@@ -68,7 +68,7 @@ class PipelineVersion:
         if not (await table.read([f"p{self.id}"]))[1]:
             await table.transact(write)
 
-    async def changed_steps(self, table: BatchTable, ids: str) -> set[str]:
+    async def find_changed_steps(self, table: BatchTable, ids: str) -> set[str]:
         """Return the steps that differ in a row's version, or all steps if that is unknown."""
         fields = [f"v{part}" for part in ids.split("+") if part != self.id]
         found = (await table.read(fields))[1] if fields else {}
@@ -80,11 +80,11 @@ class PipelineVersion:
             if not covers(own, steps.get(name, ""))
         }
 
-    async def changed_work(self, table: BatchTable, ids: str) -> set[str]:
+    async def find_changed_work(self, table: BatchTable, ids: str) -> set[str]:
         """Return the steps that differ in more than the verifiers of their declared children."""
         changed = set[str]()
         for part in ids.split("+"):
-            names = await self.changed_steps(table, part)
+            names = await self.find_changed_steps(table, part)
             found = (await table.read([f"w{part}", f"v{part}"]))[1] if names else {}
             stored = found.get(f"w{part}") or found.get(f"v{part}")
             work = msgpack.decode(stored) if stored else {}
@@ -98,7 +98,7 @@ def has_same_work(ids: str, version: str) -> bool:
     return all(covers(work, part.partition(".")[0]) for part in ids.split("+"))
 
 
-def mixed_rows(head: Head, version: str) -> int:
+def count_mixed_rows(head: Head, version: str) -> int:
     """Return the number of stale rows that differ from `version` in more than their checks."""
     return sum(count for ids, count in head.versions.items() if not has_same_work(ids, version))
 

@@ -10,8 +10,8 @@ from agentraft_ray._engine.connection import MapDataset
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._planning.mass_changes import BlockComparison
 from agentraft_ray.batch._planning.plan import Risk
-from agentraft_ray.batch._planning.planner import corrections, with_known_columns
-from agentraft_ray.batch._planning.renames import keyed_chunks
+from agentraft_ray.batch._planning.planner import apply_corrections, check_known_columns
+from agentraft_ray.batch._planning.renames import read_with_original_keys
 from agentraft_ray.batch._reading.input import BatchInput, InputRow
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.limits import unpause
@@ -69,13 +69,15 @@ class BlockProcessor:
                 await queued.enter_async_context(slots.queued_blocks)
             reader = await context.open_input(source, head)
             async with driving(context, table, coordinator, version, allow, on_start) as head:
-                chunks = keyed_chunks(reader, table, head)
+                chunks = read_with_original_keys(reader, table, head)
                 may_repeat = known and head.has_effects and head.settings.id_column is None
                 if may_repeat and "repeated_effects" not in allow:
-                    chunks = with_known_columns(context.client.logs, table, chunks)
+                    chunks = check_known_columns(context.client.logs, table, chunks)
                 if known:
-                    chunks = self._get_comparison(table, head, known, job).checked(chunks, allow)
-                chunks = corrections(context.client.logs, table, chunks, known, job)
+                    chunks = self._get_comparison(table, head, known, job).check_chunks(
+                        chunks, allow
+                    )
+                chunks = apply_corrections(context.client.logs, table, chunks, known, job)
                 driver = BatchDriver(coordinator, table, head, version)
                 placed = await driver.process(chunks, slots, on_started=queued.aclose)
                 await reader.layout.store(table)

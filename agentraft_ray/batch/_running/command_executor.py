@@ -28,7 +28,7 @@ from agentraft_ray.batch._results import BatchStatus, RowStatus
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.limits import unpause
 from agentraft_ray.batch._rows.new_checks import NewChecks
-from agentraft_ray.batch._rows.outcomes import FINISHED, decided_rows, refresh_rows
+from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.batch._running.commands import Command
@@ -151,7 +151,7 @@ class CommandExecutor:
         ) as head:
             rows = [
                 row
-                for row in await decided_rows(context.client, table)
+                for row in await find_decided_rows(context.client, table)
                 if await may_continue(context.client.logs, coordinator.compiled, table.run_id(row))
             ]
             await BatchDriver(coordinator, table, head, version).continue_rows(rows)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.batch._context import BatchContext
-from agentraft_ray.batch._planning.plan import Allow, Risk, checked_risks
+from agentraft_ray.batch._planning.plan import Allow, Risk, parse_risks
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.checkpoint._batches.table import Redo
@@ -32,7 +32,7 @@ class Command(NamedTuple):
 
 def build_run_command(context: BatchContext, allow: Allow, sample: int | None) -> Command:
     """Validate the arguments of a run."""
-    command = Command(context.require_coordinator(), checked_risks(allow), sample=sample or 0)
+    command = Command(context.require_coordinator(), parse_risks(allow), sample=sample or 0)
     if sample is None:
         return command
     if type(sample) is not int or sample < 1:
@@ -70,7 +70,7 @@ async def build_redo_command(
     if (positions := filters.get("positions")) is not None and undone:
         filters["positions"] = list(positions)  # An iterator would select the row only once.
     redo = replace(redo, is_named=is_named, has_undone=bool(undone))
-    return Command(coordinator, checked_risks(allow), filters, redo, undone)
+    return Command(coordinator, parse_risks(allow), filters, redo, undone)
 
 
 async def _wrap_pipeline(context: BatchContext, pipeline: Pipeline | Step | str) -> CoordinatorPort:

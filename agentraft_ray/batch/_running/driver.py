@@ -35,13 +35,13 @@ from agentraft_ray.batch._rows.limits import admit, is_failing, note_end, pause,
 from agentraft_ray.batch._rows.outcomes import (
     FINISHED,
     RunOutcome,
-    applied,
-    lost,
+    fail_unreadable_row,
     read_outcome,
+    record_outcome_and_check_limits,
     refresh,
     wait_cause,
 )
-from agentraft_ray.batch._rows.revisions import registered
+from agentraft_ray.batch._rows.revisions import register_row
 from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.stage_watch import check_stages_at_end
 from agentraft_ray.batch._rows.versions import PipelineVersion
@@ -177,7 +177,7 @@ class BatchDriver:
         sealer.seal_page = self._coordinator.connection.seal_page or sealer.seal_page
         # An earlier driver may have been killed before it has sealed its pages.
         sealer.note_pages(range(0, self._head.size, PAGE_ROWS))
-        await self._supervised(self._run(chunks, input_id))
+        await self._supervise(self._run(chunks, input_id))
 
     async def continue_rows(self, entries: Sequence[Entry]) -> None:
         """Continue exactly the given rows, which have runs."""
@@ -186,7 +186,7 @@ class BatchDriver:
             await self._start(list(map(RowTask, entries)))
             await self._drain()
 
-        await self._supervised(run())
+        await self._supervise(run())
 
     async def process(
         self, chunks: _Chunks, slots: RowSlots, on_started: Callable[[], Awaitable[None]]
@@ -219,13 +219,13 @@ class BatchDriver:
 
         self._slots = slots
         self._concurrency = slots.rule
-        await self._supervised(run())
+        await self._supervise(run())
         return rows
 
     async def _run(self, chunks: _Chunks, input_id: str) -> None:
         uses_jobs = self._head.settings.provider_jobs or bool(self._head.jobs)
         await self._start_unfinished(is_first=True, with_pending=not uses_jobs)
-        blocks = self._new_rows(chunks, input_id)
+        blocks = self._read_new_rows(chunks, input_id)
         if uses_jobs:
             stage = JobStage(self._coordinator, self._table, self._version, self._start)
             await stage.run(blocks, self._drain)
@@ -249,7 +249,7 @@ class BatchDriver:
             if (self._head.ended, self._head.counts) == (before.ended, before.counts):
                 return
 
-    async def _supervised(self, work: Awaitable[None]) -> None:
+    async def _supervise(self, work: Awaitable[None]) -> None:
         loops = (
             self._admit_queued(),
             self._watch(),
@@ -328,7 +328,7 @@ class BatchDriver:
             entries = await self._table.transact(partial(_register, rows))
             yield list(zip(rows, entries, strict=True))
 
-    async def _new_rows(self, chunks: _Chunks, input_id: str) -> AsyncIterator[list[RowTask]]:
+    async def _read_new_rows(self, chunks: _Chunks, input_id: str) -> AsyncIterator[list[RowTask]]:
         """Yield the rows of the input that need a first run, and then mark the input as read."""
         async for pairs in self._register(chunks):
             yield [
@@ -352,12 +352,12 @@ class BatchDriver:
             passes.append(["pending"])
         for statuses in passes:
             async for entries in self._table.scan(statuses, skips_missing=True):
-                found = await self._continuable(entries, is_first=is_first)
+                found = await self._select_continuable(entries, is_first=is_first)
                 if self._head.pause is not None:
                     return
                 await self._start(list(map(RowTask, found)))
 
-    async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
+    async def _select_continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [
             entry
             for entry in entries
@@ -391,13 +391,13 @@ class BatchDriver:
         }
         found = [entry for entry in entries if entry.position not in skipped]
         # A driver that was killed may have marked rows as running without creating their runs.
-        missing = await self._without_run(
+        missing = await self._find_rows_without_run(
             [entry for entry in found if entry.status == "running" and self._may_be_new(entry)]
         )
         if missing and not is_first:
             await asyncio.sleep(_CREATION_GRACE_S)
-            missing = await self._without_run(missing)
-        await self._table.update_many([(entry.position, _unstarted) for entry in missing])
+            missing = await self._find_rows_without_run(missing)
+        await self._table.update_many([(entry.position, _reset_unstarted) for entry in missing])
         return [entry for entry in found if entry not in missing]
 
     async def _retry_verifiers(self, entry: Entry) -> None:
@@ -407,7 +407,7 @@ class BatchDriver:
                 if wait.verdict is not None and wait.verdict.kind == "fault":
                     await push(self._client.logs, wait.run_id, wake_command())
 
-    async def _without_run(self, entries: Sequence[Entry]) -> list[Entry]:
+    async def _find_rows_without_run(self, entries: Sequence[Entry]) -> list[Entry]:
         metas = await self._client.store.metas([self._table.run_id(entry) for entry in entries])
         return [entry for entry, meta in zip(entries, metas, strict=True) if meta is None]
 
@@ -541,7 +541,7 @@ class BatchDriver:
                     started.set_result(
                         entry if entry.content == self._rows[entry.position].entry.content else None
                     )
-            found = await self._continuable(entries, is_first=False)
+            found = await self._select_continuable(entries, is_first=False)
             # This driver may have started following some of these rows meanwhile.
             if tasks := [self._spawn(_Work(e)) for e in found if e.position not in self._rows]:
                 await asyncio.wait(tasks)
@@ -583,7 +583,7 @@ class BatchDriver:
             if work.entry.status not in _ACTIVE:
                 return
             if work.entry.status == "waiting" and not work.entry.needs_decision:
-                work.entry = await self._table.update(work.entry.position, _resumed)
+                work.entry = await self._table.update(work.entry.position, _mark_resumed)
             if (work.entry.version, work.entry.code) != (self._version.id, self._version.code):
                 await self._note_version(work)
             await self._execute(work)
@@ -600,7 +600,7 @@ class BatchDriver:
         generation = work.entry.generation
 
         def add(_: Head, entry: Entry) -> Entry | None:
-            version = self._version.added_to(entry.version)
+            version = self._version.append_to(entry.version)
             changed = replace(entry, version=version, code=self._version.code)
             return changed if entry.generation == generation else None
 
@@ -692,7 +692,8 @@ class BatchDriver:
         """Copy the outcome of a run into its row. If no outcome is given, read it from the log."""
         outcome = outcome or await read_outcome(self._client, self._table.run_id(work.entry))
         work.entry = await self._table.update(
-            work.entry.position, partial(applied, work.entry, outcome, **overrides)
+            work.entry.position,
+            partial(record_outcome_and_check_limits, work.entry, outcome, **overrides),
         )
         if work.entry.answers is not None:
             stages = work.entry.answers.stages.items()
@@ -701,7 +702,7 @@ class BatchDriver:
             self._concurrency.note_effect()
         if self._starts:
             self._has_changed.set()
-        await self._grader.graded(work.entry, work.task)
+        await self._grader.grade_row(work.entry, work.task)
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
         """Record that a row cannot be started, resumed or retried."""
@@ -718,9 +719,9 @@ class BatchDriver:
             never_started = isinstance(unreadable, RunNotFound) and self._may_be_new(work.entry)
             await self._table.update(
                 position,
-                partial(_rejected, cause)
+                partial(_reset_rejected, cause)
                 if never_started
-                else partial(lost, unreadable, work.entry),
+                else partial(fail_unreadable_row, unreadable, work.entry),
             )
 
     # --- watching the batch ---
@@ -785,7 +786,7 @@ class BatchDriver:
         ]
         pending = refused[:_MAX_INSPECTED_ROWS]
         while pending:
-            state = await self._state_of(pending.pop())
+            state = await self._read_state(pending.pop())
             if state is None:
                 continue
             for wait in state.parked or ():
@@ -797,7 +798,7 @@ class BatchDriver:
             pending += state.children
         return ""
 
-    async def _parked(self) -> tuple[list[_Work], bool]:
+    async def _find_parked_rows(self) -> tuple[list[_Work], bool]:
         """Return the rows marked as running whose runs are in fact waiting.
 
         The second value is True if that applies to every running row.
@@ -815,30 +816,30 @@ class BatchDriver:
         ]
         return parked, len(parked) == len(works)
 
-    async def _state_of(self, run_id: str) -> RunState | None:
+    async def _read_state(self, run_id: str) -> RunState | None:
         # The task that follows the row reports these errors.
         with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
             return await self._client.logs.fold(run_id)
         return None
 
-    async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
-        state = await self._state_of(self._table.run_id(work.entry))
+    async def _read_waits(self, work: _Work) -> tuple[Wait, ...]:
+        state = await self._read_state(self._table.run_id(work.entry))
         if state is None:
             return ()
         return state.parked or ()
 
     async def _release_parked(self) -> None:
         """Stop following the waiting runs, so that `run` can return when the batch is paused."""
-        for work in (await self._parked())[0]:
-            if (waits := await self._waits_of(work)) and not waits_only_for_humans(waits):
+        for work in (await self._find_parked_rows())[0]:
+            if (waits := await self._read_waits(work)) and not waits_only_for_humans(waits):
                 work.wait = RunWait(waits, time.time(), None)
                 work.wake()
 
     async def _pause_if_breaker_stays_open(self) -> None:
         """Pause the batch if a breaker stays open, since its rows would otherwise wait forever."""
-        parked, are_all = await self._parked()
+        parked, are_all = await self._find_parked_rows()
         scopes = (
-            [wait.message for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"]
+            [wait.message for wait in await self._read_waits(parked[0]) if wait.kind == "breaker"]
             if parked and are_all
             else []
         )
@@ -854,7 +855,7 @@ async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[
     """Add a block of rows, and return their entries."""
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
-        entry = registered(old, row, transaction.head.size)
+        entry = register_row(old, row, transaction.head.size)
         entry = (transaction.add if old is None else transaction.put)(entry)
         if entry.cause == "DuplicateId" and entry.id is not None and transaction.head.erased:
             [first] = await transaction.find([key_of(transaction.head.salt, entry.id)])
@@ -873,12 +874,12 @@ def _touch(head: Head) -> None:
     head.updated_at = time.time()
 
 
-def _resumed(_: Head, entry: Entry) -> Entry | None:
+def _mark_resumed(_: Head, entry: Entry) -> Entry | None:
     is_due = entry.status == "waiting" and entry.left_as is None
     return replace(entry, status="running") if is_due else None
 
 
-def _unstarted(_: Head, entry: Entry) -> Entry | None:
+def _reset_unstarted(_: Head, entry: Entry) -> Entry | None:
     return (
         replace(entry, status="pending")
         if entry.status == "running" and not entry.log_index
@@ -886,7 +887,7 @@ def _unstarted(_: Head, entry: Entry) -> Entry | None:
     )
 
 
-def _rejected(cause: Cause, head: Head, entry: Entry) -> Entry | None:
+def _reset_rejected(cause: Cause, head: Head, entry: Entry) -> Entry | None:
     """Return a row reset to pending because its run could not be created.
 
     An import error is one such cause. Return None if the row is not running or already has a run.

@@ -16,12 +16,12 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._exporting.export import input_urls
-from agentraft_ray.batch._planning.plan import Risk, reject, unchecked_warning
-from agentraft_ray.batch._planning.planner import mixing
+from agentraft_ray.batch._planning.plan import Risk, describe_unchecked_rows, reject
+from agentraft_ray.batch._planning.planner import find_version_risks
 from agentraft_ray.batch._quality.collecting import check_may_run
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.limits import publish_budget
-from agentraft_ray.batch._rows.versions import PipelineVersion, mixed_rows
+from agentraft_ray.batch._rows.versions import PipelineVersion, count_mixed_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.errors import MissingExtra, StoreError
@@ -55,7 +55,7 @@ async def driving(
         await table.create()
     await version.store(table)
     async with Owner(context.client.store, context.client.lease_ttl_s, "batch-") as owner:
-        ended = await table.ended_drivers(stored)
+        ended = await table.find_ended_drivers(stored)
         is_driven = len(ended) < len(stored.drivers)
 
         has_new_code = False
@@ -94,12 +94,12 @@ def check_version(context: BatchContext, head: Head, allow: frozenset[Risk]) -> 
     check_may_run(context.name, head)
     version = PipelineVersion.of(context.require_coordinator().compiled)
     if "mixed_versions" not in allow:
-        reject(context.name, mixing(head, version.id))
-    unchecked = head.stale(version.id) - mixed_rows(head, version.id)
+        reject(context.name, find_version_risks(head, version.id))
+    unchecked = head.stale(version.id) - count_mixed_rows(head, version.id)
     if unchecked and not context.has_warned_about_checks:
         context.has_warned_about_checks = True
         open_rows = None if head.counts["running"] or head.counts["waiting"] else 0
-        _log.warning("Batch %s: %s", context.name, unchecked_warning(unchecked, open_rows))
+        _log.warning("Batch %s: %s", context.name, describe_unchecked_rows(unchecked, open_rows))
     return version
 
 

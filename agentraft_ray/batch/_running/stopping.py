@@ -17,7 +17,7 @@ from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._rows.bulk import change_rows
 from agentraft_ray.batch._rows.limits import pause
 from agentraft_ray.batch._rows.outcomes import FINISHED, GONE
-from agentraft_ray.batch._rows.revisions import cancelled
+from agentraft_ray.batch._rows.revisions import cancel_entry
 from agentraft_ray.batch._rows.selection import RowFilter, may_select_unread
 from agentraft_ray.batch._status import read_status
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -43,7 +43,7 @@ async def cancel_rows(context: BatchContext, table: BatchTable, filters: RowFilt
         if entry.status == "cancelled" and entry.cause != GONE:
             return False
         if entry.status == "pending" or not entry.has_run:
-            entry = await table.update(entry.position, lambda _, now: cancelled(now))
+            entry = await table.update(entry.position, lambda _, now: cancel_entry(now))
         if entry.status not in FINISHED or entry.cause == GONE:
             await _cancel_run(context.client, table.run_id(entry), by)
         return True

@@ -19,7 +19,7 @@ def key_page(position: int) -> str:
     return f"i{position // PAGE_KEYS}"
 
 
-def listed(key: str) -> bytes:
+def to_list_form(key: str) -> bytes:
     """Return the form that a key has in the list."""
     return digest(key.encode())[:_KEY_BYTES]
 
@@ -44,7 +44,7 @@ class KeyList:
         return True
 
     def __contains__(self, key: str) -> bool:
-        entry = listed(key)
+        entry = to_list_form(key)
         return entry in self._bucket(entry)
 
     def _bucket(self, entry: bytes) -> bytearray:

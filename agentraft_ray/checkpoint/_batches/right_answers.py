@@ -32,7 +32,7 @@ class RightAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         value: The encoded right output, or None if humans have only marked outputs as wrong.
         source: The origin of the latest value or mark.
-        marks: Whether single outputs are right, by their `mark_of`. A mark overrides the value.
+        marks: Whether single outputs are right, by `digest_output`. A mark overrides the value.
         at: The Unix time of the latest label, or 0 for an answer from a table.
         draw: The id of the comparison's draw in which that label was given, or "".
         is_exact: Whether a human has seen or entered the value in its final form.

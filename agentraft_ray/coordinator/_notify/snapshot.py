@@ -21,7 +21,7 @@ from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
-from agentraft_ray.checkpoint._batches.table import BatchTable, Head, batch_names
+from agentraft_ray.checkpoint._batches.table import BatchTable, Head, list_batch_names
 from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
 from agentraft_ray.client import Client
 from agentraft_ray.client._summaries import live_metas
@@ -143,7 +143,7 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
             if seen is not None:
                 found.runs[key] = seen
         await asyncio.sleep(0)
-    for name in itertools.filterfalse(is_experiment, reversed(await batch_names(client.logs))):
+    for name in itertools.filterfalse(is_experiment, reversed(await list_batch_names(client.logs))):
         with suppress(BatchNotFound, LogCorrupted):
             head = await BatchTable(client.logs, name).head()
             for warning in head.warnings:

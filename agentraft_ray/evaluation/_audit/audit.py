@@ -21,9 +21,13 @@ from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
-from agentraft_ray.batch._quality.trained_rows import TrainedRows, add_batch, models_of
-from agentraft_ray.batch._reading.input import encoded_answer, text_of_id
-from agentraft_ray.batch._rows.right_answers import labelled, with_added
+from agentraft_ray.batch._quality.trained_rows import (
+    TrainedRows,
+    add_batch,
+    find_self_hosted_models,
+)
+from agentraft_ray.batch._reading.input import encode_answer, text_of_id
+from agentraft_ray.batch._rows.right_answers import add_label, with_added
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -211,7 +215,7 @@ class Audit:
         """Return the rows of those runs that belong to the batch."""
         prefix = f"{self._table.name}."
         keys = {run_id.split(".")[1] for run_id in run_ids if run_id.startswith(prefix)}
-        return [*(await self._table.positions_of([*keys])).values()] if keys else []
+        return [*(await self._table.find_positions([*keys])).values()] if keys else []
 
     async def unlabelled(self, count: int | None = 1) -> list[AuditItem]:
         """Return the next `count` rows without a label or known answer, or all of them for None."""
@@ -316,7 +320,7 @@ class Audit:
         [before] = await table.entries(positions)
         is_revision = row.labeller is not None
         with_label = partial(
-            labelled,
+            add_label,
             source="audit",
             at=time.time(),
             step=row.answered_step,
@@ -348,7 +352,7 @@ class Audit:
             sample.see(positions, await table.head())
 
         await self._store.change(known, store, positions)
-        await (await Grader.of(self._client, table, self._grader.compiled)).graded(entry)
+        await (await Grader.of(self._client, table, self._grader.compiled)).grade_row(entry)
 
     async def add_answers(self, answers: Mapping[Any, Any]) -> None:
         """Store known answers for the last step, as if they had been in the `answer_column`.
@@ -365,7 +369,7 @@ class Audit:
                 "Known answers must be compared by the pipeline. Pass --pipeline MODULE:NAME, or "
                 "the coordinator to Audit."
             )
-        given = {text_of_id(key): encoded_answer(answer) for key, answer in answers.items()}
+        given = {text_of_id(key): encode_answer(answer) for key, answer in answers.items()}
         found = list[Entry]()
         async for entries in self._table.scan():
             found += [entry for entry in entries if entry.id is not None and entry.id in given]
@@ -383,7 +387,7 @@ class Audit:
         for start in range(0, len(added), ROWS_PER_WRITE):
             entries = await self._table.update_many(added[start : start + ROWS_PER_WRITE])
             await note_answers(self._store, self._grader, entries)
-            await asyncio.gather(*map(grader.graded, entries))
+            await asyncio.gather(*map(grader.grade_row, entries))
 
     async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
@@ -423,7 +427,7 @@ class Audit:
         self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
     ) -> VerifierReport:
         # A classifier scores every row with weights that have not seen it.
-        models = models_of(verifier)
+        models = find_self_hosted_models(verifier)
         may_be_seen = bool(models) and all(model.is_classifier for model in models)
         cases = []
         trained = await TrainedRows.read(self._client.logs, models)

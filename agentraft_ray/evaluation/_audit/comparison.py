@@ -20,14 +20,14 @@ from agentraft_ray.batch._quality.comparer import (
     compare_batches,
     draw_field,
     is_graded,
-    last_shape,
     read_draw,
+    read_output_shape,
 )
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._quality.pairs import Pair, PairReader, Side
-from agentraft_ray.batch._rows.right_answers import labelled
+from agentraft_ray.batch._rows.right_answers import add_label
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, RightAnswer
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Head, Transaction
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
@@ -122,7 +122,7 @@ class ComparisonAudit:
         if type(size) is not int or not 1 <= size <= MAX_SIZE:
             raise InvalidConfig(f"size must be from 1 to {MAX_SIZE:,}, got {size!r}.")
         reader = await self._reader()
-        check_shapes(await last_shape(reader.old), await last_shape(reader.new))
+        check_shapes(await read_output_shape(reader.old), await read_output_shape(reader.new))
         known = await read_draw(reader)
         if known is None or again:
             draw = DifferenceDraw(secrets.token_hex(8), size, known.number + 1 if known else 1)
@@ -245,7 +245,7 @@ class ComparisonAudit:
         known = side.entry.right_answer(side.step)
         entry = await table.update(
             side.entry.position,
-            lambda _, now: labelled(
+            lambda _, now: add_label(
                 now,
                 value,
                 label.marks,
@@ -257,7 +257,7 @@ class ComparisonAudit:
                 is_revision=known is not None and known.draw == label.draw,
             ),
         )
-        entry = await (await Grader.of(self._client, table, compiled)).graded(entry)
+        entry = await (await Grader.of(self._client, table, compiled)).grade_row(entry)
         if not is_experiment(table.name):
             grader = RowGrader(self._client, table, compiled)
             await note_answers(SampleStore(table), grader, [entry])
@@ -285,7 +285,7 @@ class ComparisonAudit:
                 yield pair
 
     async def _drawn_pair(self, reader: PairReader, draw: DifferenceDraw, row_id: str) -> Pair:
-        position = await reader.position_of(row_id)
+        position = await reader.find_position(row_id)
         async for pair in _pairs(reader, [it for it in draw.rows if it[0] == position]):
             return pair
         raise InvalidConfig(f"row_id must be a drawn row that differs, got {row_id!r:.150}.")
@@ -302,7 +302,7 @@ class ComparisonAudit:
             effects=(tuple(first.effects), tuple(second.effects)),
             step=first.step or None,
             encoded=(first.own.data, second.own.data),
-            shape=reader.grader_for(pair).shape.encode(),
+            shape=reader.get_grader(pair).shape.encode(),
         )
 
 
@@ -311,14 +311,14 @@ async def _pairs(reader: PairReader, rows: list[tuple[int, int]]) -> AsyncIterat
         chunk = rows[start : start + CHUNK_ROWS]
         old = await reader.old.entries([at for at, _ in chunk])
         new = await reader.new.entries([at for _, at in chunk])
-        for pair in await reader.pairs(list(zip(old, new, strict=True))):
+        for pair in await reader.read_pairs(list(zip(old, new, strict=True))):
             if pair.differs:
                 yield pair
 
 
 async def _unlabelled(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
     async for pair in _pairs(reader, draw.rows):
-        if not is_graded(await reader.grades(pair)):
+        if not is_graded(await reader.grade_pair(pair)):
             yield pair
 
 
@@ -358,8 +358,8 @@ async def _judged_by_value(
         raise InvalidConfig("A row with effects must be labelled with a choice.")
     shown = _plain(pair.old if pair.old.own.has_passed else pair.new)
     answer = RightAnswer(entered_value(value, shown), is_exact=True)
-    grader = reader.grader_for(pair)
-    task = await grader.task(pair.new.entry)
+    grader = reader.get_grader(pair)
+    task = await grader.read_task(pair.new.entry)
     marks = {
         side.mark: await grader.grade(side.own.data, [], answer, task) == "right"
         for side in pair

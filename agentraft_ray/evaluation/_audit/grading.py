@@ -18,7 +18,7 @@ from agentraft_ray.batch._quality.answers import (
     UNKNOWN_STEP,
     Compare,
     differing_fields,
-    readings_of,
+    interpret_answer,
 )
 from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.checkpoint._batches.right_answers import RightAnswer
@@ -139,7 +139,7 @@ class _Comparison:
         return None if self.found[self.shown] == "unmeasured" else self.grades(right)
 
     def _forms(self) -> list[Any]:
-        typed, plain = readings_of(
+        typed, plain = interpret_answer(
             self.correct, self.outputs[self.shown], self.step, is_exact=self.is_label
         )
         return typed + plain

@@ -16,8 +16,8 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._quality.own_outputs import is_untouched, own_output
-from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
+from agentraft_ray.batch._quality.own_outputs import is_untouched, read_own_output
+from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
@@ -106,10 +106,10 @@ class AuditReader:
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)
-            row.mark = mark_of(shown, effects_of(entry) if row.is_last_step else [])
+            row.mark = digest_output(shown, list_effects(entry) if row.is_last_step else [])
         if entry.effects and row.is_last_step:
             actions = [effect.action(run_id) for effect in entry.effects]
-            inputs = task_copy(entry.located(log.state.task)).inputs if log else {}
+            inputs = task_copy(entry.relocate_files(log.state.task)).inputs if log else {}
             row.effects = tuple(
                 f"{action.name} {_arguments_text(action.arguments, inputs)}: {action.status}"
                 for action in ((await self.client.result(run_id)).effects if log else actions)
@@ -127,7 +127,7 @@ class AuditReader:
         """
         if is_untouched(entry) or not entry.has_ended:
             return None
-        own = await own_output(self.client, self.table, entry)
+        own = await read_own_output(self.client, self.table, entry)
         answer = entry.right_answer()
         is_labelled = answer is not None and answer.is_exact
         if answer is not None and (answer.source, answer.version) == ("review", entry.version):
@@ -169,7 +169,7 @@ class AuditReader:
         return AuditItem(
             run_id=row.run_id,
             row_id=entry.id,
-            inputs=task_copy(entry.located(log.state.task)).inputs if log else {},
+            inputs=task_copy(entry.relocate_files(log.state.task)).inputs if log else {},
             given=given,
             effects=row.effects,
             output=decode_output(data),
@@ -183,7 +183,7 @@ class AuditReader:
         stored = (await self.client.logs.tasks([run_id])).get(run_id)
         if stored is None:
             return {}, f"The run has expired. The id of its row is {entry.id}."
-        task = task_copy(entry.located(stored))
+        task = task_copy(entry.relocate_files(stored))
         lines = [f"{name}: {_cell_text(cell)}" for name, cell in task.inputs.items()]
         return task.inputs, "\n".join([task.goal, *lines])[:_MAX_GIVEN_CHARS]
 
@@ -259,7 +259,7 @@ def origin_of(answer: RightAnswer | None, row: AuditRow | None) -> str | None:
 def _located_request(log: StepLog, entry: Entry, output: bytes) -> VerifyInput:
     """Return a verifier's request with the latest locations of its files. It keeps the run's id."""
     request = log.request(output)
-    inputs = decode_output(entry.located(log.state.task).inputs)
+    inputs = decode_output(entry.relocate_files(log.state.task).inputs)
     return replace(request, task=replace(request.task, inputs=inputs))
 
 

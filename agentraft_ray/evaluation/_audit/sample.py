@@ -144,7 +144,7 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
         shown: The digest of the output to label, or b"" if there is none.
         is_result: Whether that output has shipped.
         outputs: The encoded outputs, by digest.
-        mark: The `mark_of` the shown output.
+        mark: The `digest_output` the shown output.
         answer: The `Entry.right_answer` behind `grades`. It stays if the row's input changes.
         is_unsure: Whether an auditor could not judge the shown output.
         grades: None if the row has neither a label nor a usable answer.

@@ -47,7 +47,7 @@ from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
     BatchTable,
     Transaction,
-    checked_settings,
+    validate_settings,
 )
 from agentraft_ray.checkpoint._encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._holds import expire_copies
@@ -530,7 +530,7 @@ class _Driver:
         if campaign.batch:
             async for case in stored.rows(campaign.batch, compiled.plan):
                 yield case
-        settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
+        settings = BatchSettings(**validate_settings(budget=None, **campaign.columns))
         read = partial(RowReader, needs_goal=compiled.needs_goal)
         reader = await user_threads.run(read, campaign.tasks, settings, compiled.limits)
         numbers = itertools.count(1)

@@ -13,7 +13,7 @@ import msgspec
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.ray_jobs import warn_if_temporary
-from agentraft_ray.batch._columns.schema import concatenated, data_frame
+from agentraft_ray.batch._columns.schema import concat_tables, data_frame
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
 from agentraft_ray.evaluation._faults.report_text import (
@@ -141,7 +141,7 @@ class EvaluationReport:
         Raises:
             MissingExtra: The `batch` extra is not installed.
         """
-        return data_frame(concatenated(list(tables_of(self.evaluation.trials))))
+        return data_frame(concat_tables(list(tables_of(self.evaluation.trials))))
 
     def to_html(self) -> str:
         """Return one HTML page that needs no network and runs no script.

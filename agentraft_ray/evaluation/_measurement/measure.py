@@ -9,7 +9,7 @@ from dataclasses import replace
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._values.classes import are_classes
-from agentraft_ray.batch._quality.trained_rows import TrainedRows, models_of
+from agentraft_ray.batch._quality.trained_rows import TrainedRows, find_self_hosted_models
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.evaluation._measurement.error_table import table_scores
 from agentraft_ray.evaluation._measurement.groups import groups_of
@@ -56,7 +56,9 @@ async def measure_verifier(
         given = await in_thread(read_cases, os.fspath(cases))
     else:
         given = list(cases)
-    seen = await TrainedRows.read(None, [it for it in models_of(judge) if not it.is_classifier])
+    seen = await TrainedRows.read(
+        None, [it for it in find_self_hosted_models(judge) if not it.is_classifier]
+    )
     unseen = [case for case in given if not await seen.includes(case.request.task)]
     if not unseen:
         raise InvalidConfig(

@@ -16,7 +16,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.batch._quality.own_outputs import is_untouched
 from agentraft_ray.batch._quality.trained_rows import add_rows
-from agentraft_ray.batch._rows.right_answers import effects_of, mark_of
+from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -275,7 +275,7 @@ def _right_answer(
         return ..., None, AUDIT
     if answer.is_exact or False not in answer.marks.values():
         return decode_output(answer.value) if answer.value else ..., None, origin
-    mark = mark_of(output, effects_of(row.entry) if is_last else [])
+    mark = digest_output(output, list_effects(row.entry) if is_last else [])
     return ..., answer.marks.get(mark), origin
 
 

@@ -17,7 +17,7 @@ from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, S
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._rows.limits import admit, note_end, pause
-from agentraft_ray.batch._rows.revisions import cancelled
+from agentraft_ray.batch._rows.revisions import cancel_entry
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
@@ -116,7 +116,7 @@ async def test_counters_and_index_agree_with_the_rows(store: RunStore) -> None:
 
     async def cancel() -> None:
         for position in range(119, 0, -3):
-            await tables[0].update(position, lambda _, row: cancelled(row))
+            await tables[0].update(position, lambda _, row: cancel_entry(row))
             await tables[1].change_head(lambda head: setattr(head, "source", head.source + "x"))
 
     await asyncio.gather(cancel(), change_all(tables, range(110), started, SUCCEEDED))
@@ -146,7 +146,7 @@ async def test_writers_of_different_rows_do_not_conflict() -> None:
 
 async def test_outdated_writer_starts_no_row_after_cancel_pause_or_delete(store: RunStore) -> None:
     *drivers, operator = await writers(store, 4, 4)
-    await operator.update(0, lambda _, row: cancelled(row))
+    await operator.update(0, lambda _, row: cancel_entry(row))
     assert (await drivers[0].update(0, started)).status == "cancelled"
     await operator.change_head(lambda head: pause(head, "manual", "stop"))
     assert (await drivers[1].update(1, started)).status == "pending"

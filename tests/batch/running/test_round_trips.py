@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Step, StepContext
 from agentraft_ray.actors.rpc import messages
-from agentraft_ray.batch._rows.outcomes import applied, read_outcome
+from agentraft_ray.batch._rows.outcomes import read_outcome, record_outcome_and_check_limits
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreUnavailable
@@ -83,7 +83,9 @@ async def test_results_and_notifications_agree_with_the_log() -> None:
         ]
         for entry in entries:
             outcome = await read_outcome(client, table.run_id(entry))
-            assert applied(entry, outcome, await table.head(), entry) == entry
+            assert (
+                record_outcome_and_check_limits(entry, outcome, await table.head(), entry) == entry
+            )
             sent = messages.encode(
                 messages.outcome_of(await client.logs.fold(table.run_id(entry)), entry.output)
             )

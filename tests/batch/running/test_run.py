@@ -16,7 +16,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Task
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
-from agentraft_ray.checkpoint._batches.table import batch_names
+from agentraft_ray.checkpoint._batches.table import list_batch_names
 from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
@@ -138,7 +138,9 @@ async def test_run_that_ended_unnoticed_long_ago_is_not_repeated(
 
     async with coordinator_of(*shop.steps(), store=store) as coordinator:
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
-            patch.setattr("agentraft_ray.batch._running.driver.applied", crash)
+            patch.setattr(
+                "agentraft_ray.batch._running.driver.record_outcome_and_check_limits", crash
+            )
             await batch_of(coordinator, tickets(1)).run()
     if is_lost:
         await delete_finished(store)
@@ -456,4 +458,4 @@ async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
             "waiting",
         ]
         await batch_of(coordinator, [], name="new").run()
-        assert await batch_names(coordinator.client.logs) == ["waiting", "retried", "new"]
+        assert await list_batch_names(coordinator.client.logs) == ["waiting", "retried", "new"]

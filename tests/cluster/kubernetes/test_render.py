@@ -20,7 +20,7 @@ from agentraft_ray.cluster.kubernetes._render import render_batch, render_cluste
 from agentraft_ray.cluster.kubernetes._render_secrets import generate_secrets
 from agentraft_ray.cluster.kubernetes._resources import AgentRaftBatch
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.serve.settings import ServeSettings, require_tokens, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, load_tokens, require_tokens
 from tests.cluster.kubernetes.kuberay import SCHEMAS, kuberay_errors, pod_security_errors, pods
 from tests.cluster.kubernetes.rendered import (
     FULL_SPEC,
@@ -188,8 +188,8 @@ def test_api_accepts_the_generated_token(monkeypatch: pytest.MonkeyPatch) -> Non
     secret, name = secret_values(CLUSTER)["demo-api"], "AGENTRAFT_SERVE_PIPELINES"
     monkeypatch.setenv(name, variables(PODS["demo-api/head"])[name])
     settings = ServeSettings(**application["args"], tokens=secret["tokens"])
-    require_tokens(settings.host, tokens_of(settings))
-    assert tokens_of(settings).find(secret["token"]) is not None
+    require_tokens(settings.host, load_tokens(settings))
+    assert load_tokens(settings).find(secret["token"]) is not None
     assert list(settings.pipelines) == ["triage:pipeline"]
 
 
