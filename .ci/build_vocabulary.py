@@ -24,7 +24,7 @@ from agentraft_ray.verifier.grounding._vocabulary import (
     PERCENT,
     POINTS,
     Vocabulary,
-    folded,
+    fold_word,
 )
 
 # If two languages disagree about a word, the later one wins, so a billion is 10**9.
@@ -188,7 +188,7 @@ def _words() -> Vocabulary:
         words.sizes.pop(word, None)
     for unit, spellings in _SPELLINGS.items():
         words.units.update(
-            (folded(word.replace("_", " ")), frozenset((unit,))) for word in spellings.split()
+            (fold_word(word.replace("_", " ")), frozenset((unit,))) for word in spellings.split()
         )
     words.sizes.update(_MORE_SIZES)
     return words._replace(quarters=frozenset(quarters), afternoon=frozenset(afternoon))
@@ -208,7 +208,7 @@ def _sizes(language: str) -> dict[str, Decimal]:
     for patterns in (*formats["short"].values(), *formats["long"].values()):
         for power, pattern in patterns.items():
             digits, _, word = pattern.pattern.replace("'", "").replace("\xa0", " ").rpartition("0")
-            word = folded(word.strip())
+            word = fold_word(word.strip())
             # A short symbol can mean a thousand in one language and a tonne in another.
             is_sign = len(word) < 3 and word.isascii()
             if word and " " not in word and (language.startswith("en") or not is_sign):
@@ -227,7 +227,7 @@ def _add_units(language: str, units: dict[str, frozenset[str]]) -> None:
                 for form in patterns[f"{kind}-{name}"][length].items()
             )
             for word in {
-                folded(pattern.replace("{0}", "").strip())
+                fold_word(pattern.replace("{0}", "").strip())
                 for count, pattern in forms
                 if count != "per"
             }:
@@ -245,7 +245,7 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
         names = [re.split(r"[\s-]", get_currency_name(code, count, locale)) for count in (1, 2, 5)]
         # Add full names, such as "Canadian dollars".
         units.update(
-            (folded(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1
+            (fold_word(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1
         )
         for word in {
             code,
@@ -254,7 +254,7 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
             *(name[0 if language in _NOUN_FIRST else -1] for name in names),
         }:
             if len(word) > 1 or (word not in ".," and not (word.isalnum() and word.isascii())):
-                units[folded(word)] = units.get(folded(word), frozenset()) | {code}
+                units[fold_word(word)] = units.get(fold_word(word), frozenset()) | {code}
 
 
 def _factors() -> dict[str, dict[str, Decimal]]:

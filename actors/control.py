@@ -211,7 +211,9 @@ class ControlledActor:
         self._due_at = self._started_at
         self._draining = False
         self._work_loop: asyncio.AbstractEventLoop | None = None
-        self._observer = None if observing is None else Observer(observing, self._shown)
+        self._observer = (
+            None if observing is None else Observer(observing, self._statistics_with_lag)
+        )
         self._heartbeats = 0
         self._sessions = ServerSessions()
         self._batched_calls: set[asyncio.Task[None]] = set()
@@ -303,7 +305,7 @@ class ControlledActor:
             "draining": int(self._draining),
             "sessions": len(self._sessions),
         }
-        return own | self._shown()
+        return own | self._statistics_with_lag()
 
     async def flush(self) -> None:
         """Export pending spans and metrics before this process is terminated.
@@ -327,7 +329,7 @@ class ControlledActor:
 
     # --- Heartbeat ---
 
-    def _shown(self) -> Statistics:
+    def _statistics_with_lag(self) -> Statistics:
         return {"lag_s": self._lag_s(), **self._statistics()}
 
     def _heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:

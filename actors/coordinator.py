@@ -46,10 +46,10 @@ from agentraft_ray.actors.rpc.messages import (
     SubmissionAccepted,
     SubscriptionStarted,
     VerdictRequest,
+    build_failure,
+    build_outcome,
     decode,
     encode,
-    failure_of,
-    outcome_of,
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost, Receiver
 from agentraft_ray.actors.rpc.pool import Pool
@@ -59,7 +59,7 @@ from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker._scoped import BreakerPolicy
 from agentraft_ray.checkpoint._batches.sealing import seal_page
-from agentraft_ray.checkpoint._encryption import cipher_for
+from agentraft_ray.checkpoint._encryption import cipher_from_key
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.checkpoint._log.notices import Notice
@@ -206,13 +206,13 @@ class CoordinatorActor(ControlledActor):
             max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
         )
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
-        self.store.use_cipher(cipher_for(spec.encryption_key or None))
+        self.store.use_cipher(cipher_from_key(spec.encryption_key or None))
         self.owner = Owner(self.store, spec.limits.lease_ttl_s, f"{spec.cluster}.{spec.index}.")
         self.lease = LeaseWatch(self.owner, spec.index, self.timings.others_poll_s)
         self.pipelines = LoadedPipelines(self.store)
         self.verifier_pool = self._pool("", spec.verifiers, "verifier")
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
-        self.executor = RemoteExecutor(self._pool_of, self.verifier_pool)
+        self.executor = RemoteExecutor(self._get_or_create_pool, self.verifier_pool)
         self.manager: RunManager[LoadedPipeline] = RunManager(
             RunLogs(self.store),
             self.owner,
@@ -257,7 +257,7 @@ class CoordinatorActor(ControlledActor):
         try:
             hosted = await self.pipelines.load(definition)
             loaded = await load_at_workers(
-                hosted, lambda group: self._pool_of(group).actors, self.timings
+                hosted, lambda group: self._get_or_create_pool(group).actors, self.timings
             )
             # After an error, no caller learns the identity, so nothing is stored.
             if not loaded.error:
@@ -315,7 +315,7 @@ class CoordinatorActor(ControlledActor):
         self.bind_work_loop()
         return self.subscriptions.connect(channel, client)
 
-    async def committed(self, run_id: str, step: int) -> bytes:
+    async def read_output(self, run_id: str, step: int) -> bytes:
         """Return the encoded output of a committed step, or the task if `step` is -1.
 
         Isolated steps use this call because they have no access to the store.
@@ -345,7 +345,7 @@ class CoordinatorActor(ControlledActor):
         reply = await done
         return encode(await self.manager.accounts.update(live, event, reply))
 
-    async def recorded(self, run_id: str, position: int) -> bytes:
+    async def read_call(self, run_id: str, position: int) -> bytes:
         """Return the recorded call at a log position, including its output, for replay.
 
         Returns an encoded None if the run is no longer active on this coordinator.
@@ -461,7 +461,7 @@ class CoordinatorActor(ControlledActor):
         """Replace the workers and verifiers, raise the number of coordinators, and return True."""
         await self._ready()
         for group, workers in groups.items():
-            self._pool_of(group).replace_peers(map(self._make_peer, workers))
+            self._get_or_create_pool(group).replace_peers(map(self._make_peer, workers))
         self.verifier_pool.replace_peers(map(self._make_peer, verifiers))
         self.shards.coordinators = max(self.shards.coordinators, coordinators)
         return True
@@ -472,7 +472,9 @@ class CoordinatorActor(ControlledActor):
 
     async def fail_group(self, group: str, why: str) -> None:
         """Fail the steps that wait for a group whose workers cannot be created."""
-        self._pool_of(group).fail_waiting(f"Ray cannot start a worker for the step: {why}")
+        self._get_or_create_pool(group).fail_waiting(
+            f"Ray cannot start a worker for the step: {why}"
+        )
 
     async def evacuate(self) -> None:
         """Start no more steps, and stop the running ones at their next recorded call."""
@@ -587,7 +589,7 @@ class CoordinatorActor(ControlledActor):
             peers,
             self.pipelines.definition,
             self._on_replies,
-            self._lost,
+            self._on_requests_lost,
             max_credits=max_credits,
             min_credits=_MIN_CREDITS if is_elastic and not names.is_exclusive(group) else 0,
             advice=advice,
@@ -597,18 +599,18 @@ class CoordinatorActor(ControlledActor):
             confirm=self.lease.confirm,
         )
 
-    def _pool_of(self, group: str) -> Pool:
+    def _get_or_create_pool(self, group: str) -> Pool:
         pool = self.pools.get(group)
         if pool is None:  # Steps of this group wait until `configure` supplies its workers.
             pool = self.pools[group] = self._pool(group, [])
         return pool
 
     def _on_replies(self, replies: Sequence[Reply]) -> None:
-        self.executor.replied(replies)
+        self.executor.on_replies(replies)
         self.scheduler.advance()
 
-    def _lost(self, requests: Sequence[StepRequest | VerdictRequest]) -> None:
-        self.executor.lost(requests)
+    def _on_requests_lost(self, requests: Sequence[StepRequest | VerdictRequest]) -> None:
+        self.executor.on_requests_lost(requests)
         self.scheduler.advance()
 
     def _host(self, hosted: LoadedPipeline) -> None:
@@ -620,7 +622,11 @@ class CoordinatorActor(ControlledActor):
         if breakers is None:
             peer = self._make_peer(names.breaker(self.settings.deployment))
             breakers = self._breakers[policy] = ClusterBreakers(
-                peer, policy, self.owner.id, self.scheduler.permitted, timings=self.timings.breakers
+                peer,
+                policy,
+                self.owner.id,
+                self.scheduler.on_permit_reply,
+                timings=self.timings.breakers,
             )
             breakers.start()
         hosted.breakers = breakers
@@ -659,8 +665,8 @@ class CoordinatorActor(ControlledActor):
                 was_late = is_late
                 self._log_lease_change(is_late)
             for pool in (self.verifier_pool, *self.pools.values()):
-                if pool.is_held != is_late:
-                    pool.hold(is_late)
+                if pool.is_paused != is_late:
+                    pool.set_paused(is_late)
             self.scheduler.tick()
             self.subscriptions.forget_silent()
 
@@ -721,7 +727,7 @@ def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccep
         return SubmissionAccepted(run_id, answer)
     if isinstance(answer, AtCapacity):
         return SubmissionAccepted(run_id, False, COORDINATOR_FULL)
-    failure = failure_of(run_id, answer)
+    failure = build_failure(run_id, answer)
     return SubmissionAccepted(run_id, False, failure.error, failure.message, failure.fields)
 
 
@@ -735,20 +741,20 @@ class _RemoteFollower:
     allows_unloading = True
     suspends_run = False
 
-    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+    def on_attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         self.subscriptions.put(self.client, SubscriptionStarted(run_id, index))
 
     def event(self, run_id: str, announce: Announce) -> None:
         self.subscriptions.put(self.client, EventNotification(run_id, announce))
 
     def waiting(self, run: ManagedRun[Any]) -> bool:
-        self.subscriptions.put(self.client, outcome_of(run.state, None, run.machine.wake_at))
+        self.subscriptions.put(self.client, build_outcome(run.state, None, run.machine.wake_at))
         return True
 
-    def finished(self, report: RunReport) -> None:
-        self.subscriptions.put(self.client, outcome_of(report.state, report.output))
+    def on_finished(self, report: RunReport) -> None:
+        self.subscriptions.put(self.client, build_outcome(report.state, report.output))
 
-    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+    def on_failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
         if not isinstance(error, AgentRaftError):
             error = AgentRaftError(f"run {run_id}: {type(error).__name__}: {error}", run_id=run_id)
-        self.subscriptions.put(self.client, failure_of(run_id, error))
+        self.subscriptions.put(self.client, build_failure(run_id, error))

@@ -36,7 +36,13 @@ from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
 from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]
+__all__ = [
+    "PickledDefinition",
+    "build_definition",
+    "load_compiled",
+    "pickle_with_code",
+    "sources_of",
+]
 
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -49,7 +55,7 @@ _SET_BY_MSGSPEC = frozenset(
 )
 
 
-def pickled(value: Any, modules: set[str] | None = None) -> bytes:
+def pickle_with_code(value: Any, modules: set[str] | None = None) -> bytes:
     """Pickle a value together with any code that another process cannot import.
 
     The names of the imported modules that the value refers to are added to `modules`.
@@ -235,7 +241,7 @@ class PickledDefinition(Definition, frozen=True):
     modules: tuple[str, ...] = ()
 
 
-def definition_of(
+def build_definition(
     pipeline: Pipeline | str, verifier: VerifierLike | str | None, settings: RunSettings
 ) -> Definition:
     """Build the `Definition` for the arguments of `wrap`.
@@ -269,7 +275,7 @@ def definition_of(
         # Other processes lack the source of the main program.
         given = import_object(verifier) if isinstance(verifier, str) else verifier
         by_value["versions"] = step_versions(found, None if given is None else as_verifier(given))
-        value, imported = _pickled(by_value, found.name)
+        value, imported = _pickle_definition(by_value, found.name)
         return PickledDefinition(
             pipeline_path, verifier_path, settings, value=value, modules=imported
         )
@@ -279,7 +285,7 @@ def definition_of(
 def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipeline:
     """Load and compile an encoded definition in this process, optionally with a given pipeline.
 
-    This may unpickle `data`. For a stored definition, encode the result of `definition_in`.
+    This may unpickle `data`. For a stored definition, encode the result of `read_definition`.
 
     Raises:
         InvalidConfig: The pipeline or verifier cannot be imported or unpickled.
@@ -287,7 +293,7 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
         VerifierUnavailable: The verifier cannot be used in this process.
     """
     definition: PickledDefinition = decode(data, PickledDefinition)
-    by_value = _unpickled(definition.value) if definition.value else {}
+    by_value = _unpickle_definition(definition.value) if definition.value else {}
     given = pipeline or by_value.get("pipeline")
     pipeline_path = "" if given else definition.pipeline
     pipeline = given or as_pipeline(import_object(pipeline_path))
@@ -371,16 +377,18 @@ def _check_rules(expected: dict[str, dict[str, tuple[str, ...]]]) -> None:
                 )
 
 
-def _pickled(by_value: dict[str, Any], name: str) -> tuple[bytes, tuple[str, ...]]:
+def _pickle_definition(by_value: dict[str, Any], name: str) -> tuple[bytes, tuple[str, ...]]:
     try:
         modules: set[str] = set()
-        data = pickled(by_value, modules)
+        data = pickle_with_code(by_value, modules)
         rules = {
             module: found
             for module in sorted(modules - {"__main__"})
             if (found := _rules_in(module))
         }
-        return pickled({**by_value, "rules": rules}) if rules else data, tuple(sorted(modules))
+        return pickle_with_code({**by_value, "rules": rules}) if rules else data, tuple(
+            sorted(modules)
+        )
     except Exception as error:
         raise InvalidConfig(
             f"Pipeline {name!r} is not a variable of an importable module and cannot be pickled: "
@@ -389,7 +397,7 @@ def _pickled(by_value: dict[str, Any], name: str) -> tuple[bytes, tuple[str, ...
         ) from error
 
 
-def _unpickled(value: bytes) -> dict[str, Any]:
+def _unpickle_definition(value: bytes) -> dict[str, Any]:
     from ray import cloudpickle  # noqa: PLC0415
 
     try:

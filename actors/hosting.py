@@ -57,9 +57,9 @@ from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
-from agentraft_ray.checkpoint._encryption import Cipher, cipher_for
+from agentraft_ray.checkpoint._encryption import Cipher, cipher_from_key
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -365,7 +365,7 @@ class Request(Job):
         self.definition = definition
         self.cached = cached
 
-    def answered(self, answer: Reply) -> None:
+    def send_reply(self, answer: Reply) -> None:
         """Close the request and queue the reply for the client."""
         self.client_queue.open.pop(self.message.ticket, None)
         self.client_queue.put(answer)
@@ -450,7 +450,8 @@ class RequestActor(ControlledActor):
                     Loaded(
                         b"",
                         InvalidPipeline.__name__,
-                        f"Cannot load the pipeline definition in this process: {described(error)}",
+                        "Cannot load the pipeline definition in this process: "
+                        f"{describe_for_log(error)}",
                     )
                 )
         if self._controller is not None and (
@@ -545,7 +546,7 @@ class RequestActor(ControlledActor):
         self._jobs.add(request)
 
     def _cancel(self, client: str, tickets: list[int]) -> None:
-        client_queue = self._server.known(client)
+        client_queue = self._server.find_queue(client)
         if client_queue is None:
             return
         for ticket in tickets:
@@ -614,7 +615,7 @@ class RequestActor(ControlledActor):
         """Build the reply for a request that completed."""
         raise NotImplementedError
 
-    def failed(self, request: Request, error: BaseException) -> Reply:
+    def convert_error(self, request: Request, error: BaseException) -> Reply:
         """Build the reply for a request that raised an exception."""
         raise NotImplementedError
 
@@ -652,7 +653,9 @@ class RequestActor(ControlledActor):
     def _outputs(self, request: Request) -> LoggedOutputs:
         """Return the committed outputs of a request's run, backed by the cache and the log."""
         if self._runs is None:
-            self._runs = LoggedRuns(self._opened, cipher_for(self._settings.encryption_key))
+            self._runs = LoggedRuns(
+                self._create_store, cipher_from_key(self._settings.encryption_key)
+            )
         compiled = request.definition
         cached = None if request.cached is None else request.cached.committed
         return LoggedOutputs(
@@ -663,12 +666,12 @@ class RequestActor(ControlledActor):
         """Return the coordinator that has connected as `client`."""
         return self._peer(names.coordinator_of(client))
 
-    def _opened(self) -> RunStore:
+    def _create_store(self) -> RunStore:
         # Without a configured store, use an empty one so that reads find nothing.
         store = self._settings.store
         return InMemoryCheckpointStore() if store is None else self._open_store(store)
 
-    async def _fetched(
+    async def _fetch_inputs(
         self, request: Request, outputs: LoggedOutputs
     ) -> tuple[TaskRecord, dict[int, bytes]]:
         """Return a request's task and parent outputs, reading missing ones from the store."""

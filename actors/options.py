@@ -20,7 +20,7 @@ from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check", "create", "environment_at", "joined", "split"]
+__all__ = ["check", "create", "environment_at", "join_shares", "split"]
 
 
 def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
@@ -90,7 +90,7 @@ def split(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
     return pad, ray.cloudpickle.dumps(ray.put(_xor(plain, pad)))
 
 
-def joined(half: bytes, other: bytes) -> tuple[Any, ...]:
+def join_shares(half: bytes, other: bytes) -> tuple[Any, ...]:
     """Reconstruct an actor's arguments from the two shares that `split` returned."""
     found = pickle.loads(other).future().result(_FETCH_S)  # noqa: S301 - Ray pickles arguments itself
     args: tuple[Any, ...] = pickle.loads(_xor(found, half))  # noqa: S301

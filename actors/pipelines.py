@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from agentraft_ray._engine.definitions import definition_in, store_definition
+from agentraft_ray._engine.definitions import read_definition, store_definition
 from agentraft_ray._engine.recovery import find_pipeline
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState
@@ -172,12 +172,12 @@ class LoadedPipelines:
         self._store = store
         self._known: WeakValueDictionary[bytes, LoadedPipeline] = WeakValueDictionary()
         self._recent: dict[bytes, LoadedPipeline] = {}  # Least recently used first.
-        self.on_loaded: Callable[[LoadedPipeline], None] = _nothing
+        self.on_loaded: Callable[[LoadedPipeline], None] = _ignore_loaded
 
     def use(self, identity: bytes) -> LoadedPipeline | None:
         """Return a loaded pipeline and mark it as recently used, or None if it is not loaded."""
         found = self._known.get(identity)
-        return None if found is None else self._used(found)
+        return None if found is None else self._mark_used(found)
 
     def latest(self, state: RunState) -> LoadedPipeline | None:
         """Return the most recently used pipeline that can continue a run, or None.
@@ -222,14 +222,14 @@ class LoadedPipelines:
         if found is not None and found.plan.definition_id == state.submitted_plan.definition_id:
             return found
         try:
-            return await self._stored(state)
+            return await self._load_from_store(state)
         except (FingerprintMismatch, InvalidConfig):
             if found is None:
                 raise
             return found
 
-    async def _stored(self, state: RunState) -> LoadedPipeline:
-        definition = await definition_in(self._store, state.submitted_plan.definition_id)
+    async def _load_from_store(self, state: RunState) -> LoadedPipeline:
+        definition = await read_definition(self._store, state.submitted_plan.definition_id)
         if definition is None:
             raise FingerprintMismatch(
                 "The run's pipeline has no import path and is no longer loaded on the cluster. "
@@ -258,9 +258,9 @@ class LoadedPipelines:
         if known is None:
             self.on_loaded(hosted)
             known = self._known[hosted.identity] = hosted
-        return self._used(known)
+        return self._mark_used(known)
 
-    def _used(self, hosted: LoadedPipeline) -> LoadedPipeline:
+    def _mark_used(self, hosted: LoadedPipeline) -> LoadedPipeline:
         is_new = self._recent.pop(hosted.identity, None) is None
         self._recent[hosted.identity] = hosted
         if is_new:
@@ -268,5 +268,5 @@ class LoadedPipelines:
         return hosted
 
 
-def _nothing(hosted: LoadedPipeline) -> None:
+def _ignore_loaded(hosted: LoadedPipeline) -> None:
     """Do nothing. This is the default `on_loaded` hook."""

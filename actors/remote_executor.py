@@ -69,7 +69,7 @@ class RemoteExecutor:
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """Send a step to the worker pool of its group."""
         hosted = run.hosted
-        trace = "" if run.trace is None else run.trace.dispatched(command)
+        trace = "" if run.trace is None else run.trace.start_attempt_span(command)
         position = command.step % hosted.width
         pool = self._pool_of(hosted.groups[position])
         is_isolated = hosted.isolated[position]
@@ -98,13 +98,13 @@ class RemoteExecutor:
         if found is not None and self._pool(run, found[1]).cancel(ticket):
             del self._open[ticket]
 
-    def spent(self, run: LiveRun) -> Cost:
+    def collect_open_cost(self, run: LiveRun) -> Cost:
         """Return the estimate for the model calls in flight at the workers' last reports."""
         return sum(run.machine.in_flight.values(), FREE)
 
     # --- Replies ---
 
-    def replied(self, replies: Iterable[Reply]) -> None:
+    def on_replies(self, replies: Iterable[Reply]) -> None:
         """Convert replies from workers and verifiers to events and deliver them to their runs."""
         for reply in replies:
             found = self._open.pop(reply.ticket, None)
@@ -118,7 +118,7 @@ class RemoteExecutor:
                 )
                 self.on_answer(run, event, command.step)
 
-    def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:
+    def on_requests_lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:
         """Handle requests whose process was lost. They may or may not have been executed."""
         for request in requests:
             found = self._open.pop(request.ticket, None)
@@ -126,11 +126,11 @@ class RemoteExecutor:
                 run, command, losses = found
                 run.calls.pop(command.call.number, None)
                 if not run.is_gone:
-                    self._lost(run, command, losses)
+                    self._handle_lost_request(run, command, losses)
 
-    def _lost(self, run: LiveRun, command: RunStep | Verify, losses: int) -> None:
+    def _handle_lost_request(self, run: LiveRun, command: RunStep | Verify, losses: int) -> None:
         if run.trace is not None:
-            run.trace.lost(command.step)
+            run.trace.note_worker_lost(command.step)
         if isinstance(command, RunStep):
             self.on_answer(run, WorkerLost(command.call), command.step)
             return
@@ -152,7 +152,7 @@ class RemoteExecutor:
 
     def _request_verdict(self, run: LiveRun, command: Verify, losses: int) -> None:
         ticket = self._ticket(run, command, losses)
-        trace = "" if run.trace is None else run.trace.asked(command)
+        trace = "" if run.trace is None else run.trace.start_verdict_span(command)
         task, parents, caching = self._inputs(run, command.step, self._verifiers)
         self._verifiers.send(
             VerdictRequest(
@@ -182,7 +182,7 @@ class RemoteExecutor:
         parents = []
         size = task_bytes = len(state.task.inputs) + len(state.task.goal)
         for parent in run.hosted.plan.parents(step):
-            data = run.outputs.kept(parent)
+            data = run.outputs.get_cached(parent)
             size += _MIN_CACHED_BYTES if data is None else len(data)
             parents.append(
                 (parent, data if data is not None and len(data) <= _MAX_SENT_BYTES else None)

@@ -38,7 +38,7 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.checkpoint._log.outputs import History, task_copy
-from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict, describe_for_log
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry import _semantics as semantics
@@ -108,7 +108,7 @@ class VerifierActor(RequestActor):
         parent_outputs = dict(message.parents)
         data = output.data
         if task is None or data is None or None in parent_outputs.values():
-            task, parent_outputs = await self._fetched(request, outputs)  # type: ignore[assignment]
+            task, parent_outputs = await self._fetch_inputs(request, outputs)  # type: ignore[assignment]
             if data is None:
                 data = await self._read(partial(outputs.stored_output, output, -1))
         assert data is not None
@@ -189,14 +189,14 @@ class VerifierActor(RequestActor):
             request.message.ticket, VerdictReturned(request.message.command.call, done, seconds)
         )
 
-    def failed(self, request: Request, error: BaseException) -> Reply:
+    def convert_error(self, request: Request, error: BaseException) -> Reply:
         """Build the reply for a verification that raised an exception.
 
         If the store is unavailable, the request is declined. Any other error is a verifier fault.
         """
         if isinstance(error, StoreUnavailable):
             return Returning(request.message.ticket, str(error))
-        return self._fault(request, described(error))
+        return self._fault(request, describe_for_log(error))
 
     def _cancelled_reply(self, request: Request) -> Reply:
         return self._fault(request, "it was cancelled")

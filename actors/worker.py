@@ -60,7 +60,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.checkpoint._encryption import NoCipher
-from agentraft_ray.checkpoint._log.sanitize import described, traceback_of
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log, traceback_of
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
 from agentraft_ray.taxonomy import Cost, FailureCause
@@ -136,10 +136,10 @@ class CoordinatorRecorder:
         )
         return answer
 
-    async def recorded(self, position: int) -> CallRecorded | None:
+    async def read_call(self, position: int) -> CallRecorded | None:
         """Fetch the recorded call at a log position from the coordinator."""
         record: CallRecorded | None = decode(
-            await self._request("recorded", position), CallRecorded | None
+            await self._request("read_call", position), CallRecorded | None
         )
         return record
 
@@ -258,7 +258,7 @@ class WorkerActor(RequestActor):
         self._runners: dict[bytes, StepRunner] = {}
         self._ends_after_s = config.ends_after_s
         self._leave = leave
-        self._lent = LentSlots(self._jobs, self._runner_of)
+        self._lent = LentSlots(self._jobs, self._get_or_create_runner)
         lenders.add(self)
         self._is_doomed = False  # True if a step has timed out and may still be running.
 
@@ -307,7 +307,7 @@ class WorkerActor(RequestActor):
             return self._run_with_fetched(request, outputs)
         return self._run(request, work.task, parent_outputs, outputs)  # type: ignore[arg-type]
 
-    def _runner_of(self, compiled: CompiledPipeline) -> StepRunner:
+    def _get_or_create_runner(self, compiled: CompiledPipeline) -> StepRunner:
         """Return the step runner for a definition, creating it if necessary.
 
         Creating a runner drops the idle runners of evicted definitions.
@@ -337,7 +337,7 @@ class WorkerActor(RequestActor):
         peer = self._coordinator(client)
         try:
             found: bytes = self._fetch_loop.run(
-                peer.call("committed", run_id, step), _FETCH_TIMEOUT_S
+                peer.call("read_output", run_id, step), _FETCH_TIMEOUT_S
             )
         except (AgentRaftError, TimeoutError) as error:
             raise StoreUnavailable(
@@ -374,7 +374,7 @@ class WorkerActor(RequestActor):
     async def _run_with_fetched(
         self, request: OpenStep, outputs: LoggedOutputs
     ) -> StepReturned | StepRaised:
-        task, parent_outputs = await self._fetched(request, outputs)
+        task, parent_outputs = await self._fetch_inputs(request, outputs)
         return await self._run(request, task, parent_outputs, outputs)
 
     def _run(
@@ -385,7 +385,7 @@ class WorkerActor(RequestActor):
         outputs: LoggedOutputs,
     ) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.message
-        running = request.running = self._runner_of(request.definition).prepare(
+        running = request.running = self._get_or_create_runner(request.definition).prepare(
             work.command, request.definition, work.run_id, task, outputs, parent_outputs, request
         )
         if self._ends_after_s is None or running.timeout_s is None:
@@ -459,13 +459,13 @@ class WorkerActor(RequestActor):
             return Answered(message.ticket, done, key)
         return Answered(message.ticket, done)
 
-    def failed(self, request: Request, error: BaseException) -> Reply:
+    def convert_error(self, request: Request, error: BaseException) -> Reply:
         """Build the reply for a step that could not start or that aborted its own task."""
         self._lent.take_back(request)
         running: RunningStep | None = request.running
         ticket = request.message.ticket
         if running is not None:
-            return Answered(ticket, running.raised(error))
+            return Answered(ticket, running.error_event(error))
         if isinstance(error, StoreUnavailable):
             return Returning(ticket, str(error))
         return Answered(
@@ -473,7 +473,7 @@ class WorkerActor(RequestActor):
             StepRaised(
                 request.message.command.call,
                 FailureCause.RAISED,
-                described(error),
+                describe_for_log(error),
                 traceback=traceback_of(error),
             ),
         )
@@ -496,7 +496,7 @@ class WorkerActor(RequestActor):
         ):  # This process may exit soon, so return its queued requests.
             self._is_doomed = True
             self._forget(self._jobs.take_back())
-        self._end(request, Answered(request.message.ticket, running.ended()))
+        self._end(request, Answered(request.message.ticket, running.interruption_event()))
 
     def _statistics(self) -> Statistics:
         active = sum(runner.threads.active for runner in list(self._runners.values()))

@@ -23,7 +23,7 @@ from pydantic import (
 
 from agentraft_ray._util.locations import open_location
 from agentraft_ray._util.settings_files import CONFIG_FILE, read_settings, variable_of
-from agentraft_ray.checkpoint._encryption import Cipher, cipher_for
+from agentraft_ray.checkpoint._encryption import Cipher, cipher_from_key
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import InvalidConfig
@@ -37,13 +37,13 @@ __all__ = [
     "ClusterSettings",
     "LayeredSettings",
     "Setting",
-    "cipher_of",
+    "create_cipher",
+    "create_settings",
+    "create_store",
     "explain",
     "limits_of",
     "load_settings",
-    "settings_of",
     "store_arguments",
-    "store_of",
 ]
 
 S = TypeVar("S", bound="LayeredSettings")
@@ -99,7 +99,7 @@ def load_settings(settings: type[S], **arguments: Any) -> S:
         wrong = "; ".join(
             f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}".removeprefix(": Value error, ")
             + (
-                f" (got {_shown(detail['input'])!r})"
+                f" (got {_redact_if_url(detail['input'])!r})"
                 if detail["loc"] and detail["type"] != "extra_forbidden"
                 else ""
             )
@@ -120,7 +120,7 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> dict[str, Sett
     found = read_settings(settings.model_fields, settings.table, arguments)
     return {
         name: Setting(
-            _shown(values[name]),
+            _redact_if_url(values[name]),
             found[name].source if name in found else "default",
             field.description or "",
         )
@@ -128,7 +128,7 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> dict[str, Sett
     }
 
 
-def _shown(value: Any) -> Any:
+def _redact_if_url(value: Any) -> Any:
     return redact(value) if isinstance(value, str) and ("://" in value or "@" in value) else value
 
 
@@ -465,7 +465,7 @@ class ClusterOptions(TypedDict, total=False):
     resume_all: bool
 
 
-def settings_of(**arguments: Any) -> ClusterSettings:
+def create_settings(**arguments: Any) -> ClusterSettings:
     """Create `ClusterSettings` from the arguments, or raise `InvalidConfig`."""
     return load_settings(ClusterSettings, **arguments)
 
@@ -477,7 +477,7 @@ def store_arguments(store: str | Path | None) -> dict[str, Any]:
     return {} if store is None else {"store": store}
 
 
-def store_of(settings: ClusterSettings, cipher: Cipher | None = None) -> RedisCheckpointStore:
+def create_store(settings: ClusterSettings, cipher: Cipher | None = None) -> RedisCheckpointStore:
     """Create the configured store, which connects or starts its server on first use.
 
     `cipher` replaces the configured key.
@@ -502,14 +502,14 @@ def store_of(settings: ClusterSettings, cipher: Cipher | None = None) -> RedisCh
             f"store must be 'embedded' or a redis:// URL, got {redact(settings.store)!r}. wrap "
             "also accepts 'memory', a directory (Path) or a store object."
         )
-    store.use_cipher(cipher or cipher_of(settings))
+    store.use_cipher(cipher or create_cipher(settings))
     return store
 
 
-def cipher_of(settings: ClusterSettings) -> Cipher:
+def create_cipher(settings: ClusterSettings) -> Cipher:
     """Return the cipher for the configured key, or raise `InvalidConfig` if it is invalid."""
     key = settings.encryption_key
-    return cipher_for(None if key is None else key.get_secret_value())
+    return cipher_from_key(None if key is None else key.get_secret_value())
 
 
 def limits_of(settings: ClusterSettings) -> Limits:

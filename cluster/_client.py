@@ -66,7 +66,14 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.telemetry._tracing import current_trace
 
-__all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
+__all__ = [
+    "CLOSED",
+    "ClusterClient",
+    "CoordinatorClient",
+    "Subscriber",
+    "Subscription",
+    "rebuild_error",
+]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -267,7 +274,7 @@ class CoordinatorClient:
         for identity in wanted.keys() - self._registered:
             loaded = await self.register(identity, wanted[identity])
             if loaded.error:
-                error = error_of(loaded.error, loaded.message, {})
+                error = rebuild_error(loaded.error, loaded.message, {})
                 for queued in [item for item in batch if item.submission.definition == identity]:
                     if queued.submission.task is not None:
                         self._fail(queued, error)
@@ -294,7 +301,7 @@ class CoordinatorClient:
                 again.append(queued)
             elif accepted.error:
                 self._fail(
-                    queued, error_of(accepted.error, accepted.message, dict(accepted.fields))
+                    queued, rebuild_error(accepted.error, accepted.message, dict(accepted.fields))
                 )
             else:
                 queued.is_submitted = channel is self._channel
@@ -369,7 +376,7 @@ class CoordinatorClient:
                     if subscription.on_attached is not None:
                         subscription.on_attached(notification)
                 case Failed():
-                    self._failed(subscription, notification)
+                    self._on_failed(subscription, notification)
                 case Outcome(status="waiting"):
                     if subscription.on_waiting is not None:
                         subscription.on_waiting(notification)
@@ -382,7 +389,7 @@ class CoordinatorClient:
                         if not future.done():
                             future.set_result(value)  # type: ignore[arg-type]
 
-    def _failed(self, subscription: Subscription, notification: Failed) -> None:
+    def _on_failed(self, subscription: Subscription, notification: Failed) -> None:
         """Handle a notification that the coordinator cannot continue a run.
 
         If the store has lost the run, for example in a failover, its task is submitted again.
@@ -399,7 +406,7 @@ class CoordinatorClient:
         else:
             self._fail(
                 subscription,
-                error_of(notification.error, notification.message, dict(notification.fields)),
+                rebuild_error(notification.error, notification.message, dict(notification.fields)),
             )
 
     async def _with_retries(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
@@ -421,7 +428,7 @@ class CoordinatorClient:
                 await asyncio.sleep(next(pauses, self._pauses_s[-1]))
 
 
-def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
+def rebuild_error(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
     """Rebuild an AgentRaft error from its class name, message and fields."""
     from agentraft_ray import errors  # noqa: PLC0415 - looked up by name
 
@@ -467,9 +474,11 @@ class Subscriber:
         )
         if (events := self._events) is not None:
             self.subscription.on_event = lambda notification: events.event(notification.announce)
-            self.subscription.on_attached = lambda notification: events.attached(notification.index)
+            self.subscription.on_attached = lambda notification: events.on_attached(
+                notification.index
+            )
 
-    async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
+    async def submit(self, client: CoordinatorClient) -> SubmissionAccepted:
         """Submit the run and wait until it is stored, or raise the reason for its rejection."""
         self.client = client
         client.follow(self.subscription)
@@ -567,7 +576,7 @@ def _note_wait(
 async def _register(client: CoordinatorClient, compiled: CompiledPipeline) -> None:
     loaded = await client.register(compiled.identity, compiled.definition)
     if loaded.error:
-        raise error_of(loaded.error, loaded.message, {})
+        raise rebuild_error(loaded.error, loaded.message, {})
 
 
 class ClusterClient:
@@ -658,7 +667,7 @@ class ClusterClient:
         )
         if self._is_elastic and (not self._refreshing or self._refreshing.done()):
             self._refreshing = asyncio.create_task(self._refresh())
-        await subscriber.accepted(self._client_for(run_id))
+        await subscriber.submit(self._client_for(run_id))
         return subscriber
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:

@@ -13,9 +13,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from agentraft_ray._engine.definitions import definition_in
+from agentraft_ray._engine.definitions import read_definition
 from agentraft_ray._engine.observers import EventHook
-from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of, store_of
+from agentraft_ray._settings import ClusterOptions, ClusterSettings, create_settings, create_store
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.source_digests import source_digests
@@ -25,10 +25,10 @@ from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import encode
-from agentraft_ray.checkpoint._encryption import cipher_for
+from agentraft_ray.checkpoint._encryption import cipher_from_key
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client._client import Client
@@ -89,7 +89,7 @@ class Cluster:
 
     def __init__(self, spec: DeploymentSpec, *, owns_ray: bool) -> None:
         self.name = spec.shared.deployment
-        self.cipher = cipher_for(spec.shared.encryption_key or None)
+        self.cipher = cipher_from_key(spec.shared.encryption_key or None)
         self._spec = spec.shared
         self._store = self.new_store()
         self._client = ClusterClient(spec.shared, self._store, self.cipher)
@@ -124,18 +124,18 @@ class Cluster:
                 the name is in use.
             StoreError: The store cannot be opened.
         """
-        config = settings_of(**settings)
+        config = create_settings(**settings)
         if config.name is not None:
             names.check_deployment(config.name)
         if config.telemetry:
             # Report a wrong import path to the caller, not in an actor's log.
             import_object(config.telemetry)
-        store_of(config)  # Reject a wrong URL or key before the slow start of Ray.
-        notifications_of(config).checked()
+        create_store(config)  # Reject a wrong URL or key before the slow start of Ray.
+        notifications_of(config).validate()
         owns_ray = ray_session.start_or_join(config, address)
         cluster: Self | None = None
         try:
-            spec = deployment.spec_of(config)
+            spec = deployment.build_spec(config)
             is_detached = spec.is_named and not ray_session.ends_with_program()
             cluster = cls(spec, owns_ray=owns_ray)
             cluster._client.background.run(cluster._store.open())
@@ -193,7 +193,7 @@ class Cluster:
             InvalidConfig: The running deployment was launched with a different value for one of
                 `settings`, or with another runtime environment. See also `launch`.
         """
-        config = settings_of(**settings)
+        config = create_settings(**settings)
         owns_ray = ray_session.join_named(log_to_driver=config.log_to_driver)
         try:
             cluster = cls._join(config) or cls._launch_or_join(config, settings)
@@ -367,7 +367,9 @@ class Cluster:
         """
         rewrap = partial(self.coordinator, verifier=verifier, settings=settings, on_event=on_event)
         return self._client.background.run(
-            self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event, rewrap)
+            self._create_coordinator(
+                encode(build_definition(pipeline, verifier, settings)), on_event, rewrap
+            )
         )
 
     def coordinator_of(self, run_id: str) -> Coordinator:
@@ -380,7 +382,7 @@ class Cluster:
         """
         return self._client.background.run(self._coordinator_of(run_id))
 
-    async def _hosted(
+    async def _create_coordinator(
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
     ) -> Coordinator:
         compiled = load_compiled(definition)
@@ -461,7 +463,7 @@ class Cluster:
     async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self.cipher).admitted_plan(run_id)
         known = self._definitions.get(plan.definition_id)
-        if known is None and (stored := await definition_in(self._store, plan.definition_id)):
+        if known is None and (stored := await read_definition(self._store, plan.definition_id)):
             known = encode(stored)
         known = known or self._definitions.get(plan.fingerprint)
         if known is None:
@@ -509,4 +511,4 @@ os.register_at_fork(after_in_child=_launched.clear)
 def _joined_coordinator(name: str, definition: bytes) -> Coordinator:
     """Join a deployment from a Ray worker, and return a coordinator for an encoded definition."""
     cluster = Cluster.connect(name=name)
-    return cluster._client.background.run(cluster._hosted(definition, None))
+    return cluster._client.background.run(cluster._create_coordinator(definition, None))

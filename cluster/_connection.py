@@ -119,7 +119,9 @@ class ClusterConnection:
             else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
         )
         with waits_for_run():
-            return await _flushed(self.call(self._run(run_id, task, budget, relay, report)), relay)
+            return await _await_and_flush(
+                self.call(self._run(run_id, task, budget, relay, report)), relay
+            )
 
     async def _run(
         self,
@@ -181,7 +183,7 @@ class ClusterConnection:
             )
             work = asyncio.create_task(self._end(subscriber))
             self._background.add(work)
-            work.add_done_callback(self._ended)
+            work.add_done_callback(self._on_background_done)
             return subscriber, work
 
         subscriber, work = await self.call(follow(task))
@@ -194,7 +196,7 @@ class ClusterConnection:
             return await background_result(work, run_id, self._compiled.plan.size)
 
         created = subscriber.subscription.accepted.result().created
-        return Submitted(created, lambda: _flushed(self.call(result()), relay))
+        return Submitted(created, lambda: _await_and_flush(self.call(result()), relay))
 
     async def resume_all(self, hook: EventHook | None) -> None:
         """Let the cluster's coordinators scan for runs until `close`. `hook` receives no events."""
@@ -234,7 +236,7 @@ class ClusterConnection:
             if not self._followed[run_id]:
                 del self._followed[run_id]
 
-    def _ended(self, work: asyncio.Task[RunResult]) -> None:
+    def _on_background_done(self, work: asyncio.Task[RunResult]) -> None:
         self._background.discard(work)
         if not work.cancelled():
             work.exception()  # The caller that awaits the handle receives the exception.
@@ -279,7 +281,7 @@ class ClusterConnection:
         """Return True if this connection is currently following the run."""
         return run_id in self._followed
 
-    async def changed(self, run_id: str, *, created: bool = False) -> None:
+    async def notify_changed(self, run_id: str, *, created: bool = False) -> None:
         """Ignore a change to a run, because its owner learns of it from its command queue."""
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
@@ -301,7 +303,7 @@ class ClusterConnection:
         await asyncio.gather(*background, return_exceptions=True)
 
 
-async def _flushed(work: Awaitable[RunResult], relay: _Relay | None) -> RunResult:
+async def _await_and_flush(work: Awaitable[RunResult], relay: _Relay | None) -> RunResult:
     """Return the result once the hook has handled all earlier events."""
     if relay is None:
         return await work

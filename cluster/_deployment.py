@@ -33,7 +33,16 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["describe", "nearest", "own_name", "running", "spec_of", "start", "stop", "until_gone"]
+__all__ = [
+    "build_spec",
+    "describe",
+    "nearest",
+    "own_name",
+    "running",
+    "start",
+    "stop",
+    "until_gone",
+]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -77,7 +86,7 @@ def describe(name: str) -> DeploymentSpec:
     return decode(call_blocking(name, "describe"), DeploymentSpec)
 
 
-def _store_spec_of(settings: ClusterSettings) -> StoreSpec:
+def _build_store_spec(settings: ClusterSettings) -> StoreSpec:
     options: dict[str, Any] = {
         "prefix": settings.prefix,
         "durability": settings.durability,
@@ -89,7 +98,7 @@ def _store_spec_of(settings: ClusterSettings) -> StoreSpec:
     return StoreSpec.server(settings.store, **options)
 
 
-def spec_of(settings: ClusterSettings) -> DeploymentSpec:
+def build_spec(settings: ClusterSettings) -> DeploymentSpec:
     """Describe a new deployment of the current Ray job."""
     name = settings.name or own_name()
     limits = limits_of(settings)
@@ -120,7 +129,7 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         secrets.token_hex(4),
         0,
         coordinators,
-        _store_spec_of(settings),
+        _build_store_spec(settings),
         {},
         [],
         settings.max_runs,
@@ -195,7 +204,10 @@ def start(spec: DeploymentSpec, *, is_detached: bool) -> object:
                     partial(tuple, arguments),
                 )
             return options.create(
-                "controller", controller, place, partial(options.joined, *options.split(arguments))
+                "controller",
+                controller,
+                place,
+                partial(options.join_shares, *options.split(arguments)),
             )
     raise InvalidConfig(
         f"A cluster named {name!r} is already running. Join it with Cluster.connect(), choose "

@@ -15,7 +15,7 @@ from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.actors.definitions import pickled
+from agentraft_ray.actors.definitions import pickle_with_code
 from agentraft_ray.actors.fleet.applications import Applications
 from agentraft_ray.actors.fleet.member import REFRESH_S, FleetMember
 from agentraft_ray.actors.fleet.status import FleetStatus, ShadowStatus, VerifierStatus
@@ -27,7 +27,7 @@ from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["Fleet", "FleetStatus", "require_models", "use_fleet", "version_of"]
+__all__ = ["Fleet", "FleetStatus", "require_models", "serialize_version", "use_fleet"]
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class Fleet:
                 start.
         """
         reference = FleetVerifier(name)
-        version = version_of(verifier)
+        version = serialize_version(verifier)
 
         def change(table: FleetTable) -> None:
             rollout = table.rollouts.get(name)
@@ -90,7 +90,7 @@ class Fleet:
             InvalidConfig: `name` is not deployed, or the verifier is the live version or cannot
                 start.
         """
-        version = version_of(verifier)
+        version = serialize_version(verifier)
 
         def change(table: FleetTable) -> None:
             if (live := table.rollout(name).live).id == version.id:
@@ -194,7 +194,9 @@ class Fleet:
             raise InvalidConfig(problem)
 
         async def switch() -> None:
-            async with ModelStart(applications, engines).replacing(old, _relieved(before, after)):
+            async with ModelStart(applications, engines).replacing(
+                old, _replaced_server_keys(before, after)
+            ):
                 await runtime_threads.run(registry.update, change)
 
         if engines:
@@ -207,7 +209,7 @@ class Fleet:
             _run(applications.manage("retire", list(old)))
 
 
-def _relieved(before: FleetTable, after: FleetTable) -> set[str]:
+def _replaced_server_keys(before: FleetTable, after: FleetTable) -> set[str]:
     """Return the keys of the servers of the live version that a change replaces, if any."""
     return {
         engine.key
@@ -263,7 +265,7 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
         loop.stop()
 
 
-def version_of(given: VerifierLike) -> Version:
+def serialize_version(given: VerifierLike) -> Version:
     """Serialize a verifier for deployment, or raise `InvalidConfig`."""
     verifier = as_verifier(given)
     if uses_fleet(verifier):
@@ -273,7 +275,7 @@ def version_of(given: VerifierLike) -> Version:
         )
     modules: set[str] = set()
     try:
-        data = pickled(verifier, modules)
+        data = pickle_with_code(verifier, modules)
     except Exception as error:
         raise InvalidConfig(
             f"The verifier cannot be deployed because pickling it failed: {brief(error)}."

@@ -195,9 +195,9 @@ class ModelStart:
         if any(counts[key] > limit for key, limit in self._limits.items()):
             return True
         holders = [key for key in old if counts[key] and self._statuses[key].gpus]
-        held = sum(counts[key] * self._statuses[key].gpus for key in holders)
+        reserved = sum(counts[key] * self._statuses[key].gpus for key in holders)
         free = (await runtime_threads.run(ray.available_resources)).get("GPU", 0)
-        if not free < gpus <= round(free + held, 4):
+        if not free < gpus <= round(free + reserved, 4):
             return False
         self._limits[holders[0]] = counts[holders[0]] - 1
         return True

@@ -11,8 +11,8 @@ from typing import Any
 
 from agentraft_ray._engine.definitions import (
     Definition,
-    definition_in,
     importable_part,
+    read_definition,
     store_definition,
 )
 from agentraft_ray._engine.recovery import find_pipeline
@@ -21,7 +21,7 @@ from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunStore
@@ -31,7 +31,7 @@ from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
-    "budget_of",
+    "build_budget",
     "keep",
     "load_pipeline",
     "pipeline_of_run",
@@ -55,7 +55,9 @@ def load_pipeline(
     """
     if isinstance(path, Pipeline):
         return load_compiled(encode(Definition("", verifier, settings or RunSettings())), path)
-    return load_compiled(encode(definition_of(path, verifier or None, settings or RunSettings())))
+    return load_compiled(
+        encode(build_definition(path, verifier or None, settings or RunSettings()))
+    )
 
 
 async def keep(store: RunStore, known: CompiledPipeline, admitted: Plan | None = None) -> None:
@@ -76,10 +78,10 @@ async def pipeline_of_run(
         FingerprintMismatch: The pipeline is unknown or has changed.
     """
     admitted = await logs.admitted_plan(run_id)
-    stored = await definition_in(logs.store, admitted.definition_id)
+    stored = await read_definition(logs.store, admitted.definition_id)
     state = await logs.fold(run_id)
     try:
-        found = _recorded(run_id, stored)
+        found = _load_recorded(run_id, stored)
     except (FingerprintMismatch, InvalidConfig):
         if (other := find_pipeline(state, others)) is None:
             raise
@@ -91,7 +93,7 @@ async def pipeline_of_run(
     return found
 
 
-def budget_of(limits: Mapping[str, Any]) -> Budget | None:
+def build_budget(limits: Mapping[str, Any]) -> Budget | None:
     """Build a `Budget` from a mapping of limit names, or return None if it is empty.
 
     Raises:
@@ -125,7 +127,7 @@ def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
     if "max_retries" in changes:
         changes["retry"] = replace(base.retry, max_retries=changes.pop("max_retries"))
     for name, convert in (
-        ("budget", budget_of),
+        ("budget", build_budget),
         ("prices", checked_prices),
         ("rate_limits", checked_rate_limits),
     ):
@@ -134,7 +136,7 @@ def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
     return replace(base, **changes)
 
 
-def _recorded(run_id: str, definition: Definition | None) -> CompiledPipeline:
+def _load_recorded(run_id: str, definition: Definition | None) -> CompiledPipeline:
     if definition is None:
         raise FingerprintMismatch(
             f"The pipeline of run {run_id} is not recorded in the store or in [serve.pipelines] "

@@ -61,7 +61,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     Raises:
         InvalidConfig: Ray cannot be joined, or a setting conflicts with the running Ray.
     """
-    wanted = _wanted(address)
+    wanted = _requested_address(address)
     for name in ("num_cpus", "dashboard"):
         if (wanted or ray.is_initialized()) and (value := getattr(settings, name)):
             raise InvalidConfig(
@@ -96,7 +96,7 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
     Raises:
         InvalidConfig: The cluster cannot be joined.
     """
-    wanted = _wanted(address) or "auto"
+    wanted = _requested_address(address) or "auto"
     if ray.is_initialized():
         _check_logging(log_to_driver)
         _check_protection()
@@ -258,7 +258,7 @@ def join_named(*, log_to_driver: bool = True) -> bool:
     Raises:
         InvalidConfig: The cluster cannot be joined.
     """
-    return (_wanted(None) is not None or ray.is_initialized()) and join(
+    return (_requested_address(None) is not None or ray.is_initialized()) and join(
         None, log_to_driver=log_to_driver
     )
 
@@ -314,7 +314,7 @@ def on_loopback() -> Iterator[None]:
         ray_constants.ENABLE_RAY_CLUSTER = before
 
 
-def _wanted(address: str | None) -> str | None:
+def _requested_address(address: str | None) -> str | None:
     """Return the given address or `RAY_ADDRESS`, rejecting Ray Client addresses."""
     wanted = address or os.environ.get("RAY_ADDRESS") or None
     if wanted is not None and wanted.startswith("ray://"):

@@ -33,7 +33,7 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.breaker._scoped import BreakerPolicy, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["BreakerActor", "statuses_in"]
+__all__ = ["BreakerActor", "read_statuses"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -103,14 +103,14 @@ class BreakerActor(ControlledActor):
 
     async def unused_rate_limits(self, names: list[str]) -> list[str]:
         """Return the rate limit names for which no permit has been requested."""
-        return self._limiter.unused(names)
+        return self._limiter.unused_names(names)
 
     async def sync(self, data: bytes) -> bytes:
         """Apply an encoded `SyncRequest`, and return an encoded `SyncReply`."""
         self.bind_work_loop()
         await self._restore()
         request: SyncRequest = decode(data, SyncRequest)
-        breakers = self._breakers_of(request.policy)
+        breakers = self._get_or_create_breakers(request.policy)
         now_s = self._clock()
         generations = breakers.generations
         self._apply(breakers, request, now_s)
@@ -154,7 +154,7 @@ class BreakerActor(ControlledActor):
         self._counts["probes"] += breakers.generations - generations
         return tuple(answer for answer in answers if isinstance(answer, Permit))
 
-    def _breakers_of(self, policy: bytes) -> ScopedBreakers:
+    def _get_or_create_breakers(self, policy: bytes) -> ScopedBreakers:
         found = self._by_policy.get(policy)
         if found is not None:
             self._by_policy.move_to_end(policy)
@@ -194,7 +194,7 @@ class BreakerActor(ControlledActor):
                 return
             try:
                 async with asyncio.timeout(self._settings.store_wait_s):
-                    data = await self._opened().document(self._settings.document)
+                    data = await self._get_store().document(self._settings.document)
             except (AgentRaftError, OSError, TimeoutError) as failure:
                 # Start generation numbers at the current time in milliseconds, which is far above
                 # any number that an earlier incarnation used.
@@ -214,7 +214,7 @@ class BreakerActor(ControlledActor):
                 if policy in self._by_policy:
                     self._by_policy[policy].recall(stored)
                 else:
-                    self._breakers_of(policy).restore(stored)
+                    self._get_or_create_breakers(policy).restore(stored)
         except (
             InvalidConfig,
             zlib.error,
@@ -267,7 +267,7 @@ class BreakerActor(ControlledActor):
             data = self._document()
             try:
                 async with asyncio.timeout(self._settings.store_wait_s):
-                    await self._opened().put_document(self._settings.document, data)
+                    await self._get_store().put_document(self._settings.document, data)
             except (AgentRaftError, OSError, TimeoutError) as failure:
                 self._stale = True
                 self._store_failed("written", failure)
@@ -294,7 +294,7 @@ class BreakerActor(ControlledActor):
                 break
         return data
 
-    def _opened(self) -> Documents:
+    def _get_store(self) -> Documents:
         if self._store is None:
             assert self._open_store is not None
             self._store = self._open_store()
@@ -357,7 +357,7 @@ def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
     return plain
 
 
-def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
+def read_statuses(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
     """Return the status of each circuit breaker in a stored snapshot, by breaker name.
 
     Each value holds the status, the recent failure count and the recent outcome count.

@@ -66,7 +66,7 @@ class Sizer:
         self, spec: PoolSpec, ready: Sequence[Usage], waiting: int, now_s: float, idle_s: float
     ) -> int:
         """Return the wanted size, given the running actors and the requests that wait for one."""
-        needed = self._needed(spec, ready, waiting, now_s)
+        needed = self._count_needed(spec, ready, waiting, now_s)
         peaks = self._peaks
         while peaks and peaks[-1][1] <= needed:
             peaks.pop()
@@ -75,7 +75,9 @@ class Sizer:
             peaks.popleft()
         return max(spec.min_size, min(spec.max_size, peaks[0][1]))
 
-    def _needed(self, spec: PoolSpec, ready: Sequence[Usage], waiting: int, now_s: float) -> int:
+    def _count_needed(
+        self, spec: PoolSpec, ready: Sequence[Usage], waiting: int, now_s: float
+    ) -> int:
         # Growth is relative to the running actors, which limits the requests for nodes.
         count = len(ready)
         if spec.scaling == "queue":

@@ -210,7 +210,7 @@ class PoolReconciler:
             statistics = member.poll.result()
             member.poll = None
         if statistics is not None:
-            await self._responded(pool, member, statistics)
+            await self._on_response(pool, member, statistics)
         elif was_polled:
             await self._silent(pool, member)
         if member.name not in pool.members:
@@ -246,7 +246,7 @@ class PoolReconciler:
             return statistics
         return None
 
-    async def _responded(self, pool: ActorPool, member: Member, statistics: Statistics) -> None:
+    async def _on_response(self, pool: ActorPool, member: Member, statistics: Statistics) -> None:
         before = member.statistics
         now_s = self._clock()
         is_same = before.get("incarnation") == statistics["incarnation"]
@@ -264,7 +264,7 @@ class PoolReconciler:
         member.usage = Usage(max(requests, has_worked), load)
         overdue = member.number("overdue_threads")
         if before and not is_same:
-            await self._restarted(pool, member)
+            await self._on_member_restart(pool, member)
         elif member.number("lag_s") >= pool.spec.timeout_s:
             await self._restart(member, "its work loop is blocked")
         elif overdue > max(_MAX_OVERDUE_THREADS, member.number("step_threads")):
@@ -311,7 +311,7 @@ class PoolReconciler:
         member.seen_at_s = self._clock()
         member.node = ""
 
-    async def _restarted(self, pool: ActorPool, member: Member) -> None:
+    async def _on_member_restart(self, pool: ActorPool, member: Member) -> None:
         _log.warning("%s was restarted.", member.name)
         self._on_restart(pool.spec.role)
         now_s = self._clock()

@@ -113,7 +113,7 @@ class Demand:
         """Return the server's scaling rule, or None if it should have no replicas."""
         if not self.engines or self.is_displaced:
             return None
-        rule = _merged([engine.scaling for engine in self.engines])
+        rule = _merge_scaling([engine.scaling for engine in self.engines])
         most = min(rule.max_replicas, self._limit.replicas) if self._limit else rule.max_replicas
         least = max([rule.min_replicas or 1, *(lease.replicas for lease in self._leases.values())])
         return replace(rule, min_replicas=min(least, most), max_replicas=most)
@@ -124,7 +124,7 @@ class Demand:
                 lease.until_s = min(lease.until_s, until_s)
 
 
-def _merged(rules: Collection[Scaling]) -> Scaling:
+def _merge_scaling(rules: Collection[Scaling]) -> Scaling:
     """Merge the scaling settings of models that share a server, favoring more replicas."""
     return Scaling(
         min_replicas=max(rule.min_replicas or 0 for rule in rules),

@@ -71,7 +71,7 @@ class _Model:
         return self.applied is not None and any(one.state in _SERVING for one in self.replicas)
 
     @property
-    def held_gpus(self) -> float:
+    def reserved_gpus(self) -> float:
         return sum(self.server.gpus for replica in self.replicas if replica.node)
 
     def fail(self, error: str) -> None:
@@ -312,7 +312,7 @@ class FleetManager:
 
     def _replica_states(self, model: _Model) -> dict[str, int]:
         gpus = serving.gpus_of(model.server, self._cluster_gpus)
-        free = self._cluster_gpus - sum(other.held_gpus for other in self._models.values())
+        free = self._cluster_gpus - sum(other.reserved_gpus for other in self._models.values())
         now_s = time.monotonic()
         states = Counter[str]()
         for replica in model.replicas:
@@ -351,9 +351,9 @@ class FleetManager:
         if placement:
             need += f" with {json.dumps(placement)}"
         holders = ", ".join(
-            f"{other.server.model} holds {other.held_gpus:g}"
+            f"{other.server.model} holds {other.reserved_gpus:g}"
             for other in self._models.values()
-            if other.held_gpus
+            if other.reserved_gpus
         )
         return (
             f"a server of {server.model} is waiting for {need}. Of the cluster's "

@@ -34,7 +34,7 @@ class Version(msgspec.Struct, frozen=True):
     """A version of a deployed verifier.
 
     `id` is a digest of `identity` and is the same in every process. `modules` are the modules
-    that `pickled` imports.
+    that `pickle_with_code` imports.
     """
 
     id: str

@@ -24,8 +24,8 @@ BATCHED_METHODS = frozenset(
         "lease_entities",
         "ledger",
         "permit_verdict",
+        "read_call",
         "record",
-        "recorded",
         "report_overload",
     }
 )

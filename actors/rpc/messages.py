@@ -57,10 +57,10 @@ __all__ = [
     "SubmissionAccepted",
     "SubscriptionStarted",
     "VerdictRequest",
+    "build_failure",
+    "build_outcome",
     "decode",
     "encode",
-    "failure_of",
-    "outcome_of",
     "result_of",
 ]
 
@@ -316,7 +316,7 @@ class Noticed(_Message, frozen=True, tag=5):
 Notification = Outcome | EventNotification | SubscriptionStarted | Failed | Noticed
 
 
-def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:
+def build_outcome(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:
     """Build the notification for a run that has finished or is waiting.
 
     `output` is the encoded output of the run's last step.
@@ -342,7 +342,7 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
     )
 
 
-def failure_of(run_id: str, error: AgentRaftError) -> Failed:
+def build_failure(run_id: str, error: AgentRaftError) -> Failed:
     """Build the notification for a run that cannot be resumed."""
     return Failed(run_id, type(error).__name__, str(error), _plain(error.fields))
 
@@ -372,14 +372,14 @@ def result_of(
         steps_total=outcome.steps_total,
         cost=outcome.cost.view(),
         error_kind=outcome.error_kind,
-        error_fields=fields_of(outcome.error_fields),
+        error_fields=restore_fields(outcome.error_fields),
         resume_at=outcome.resume_at,
         is_generated=outcome.is_generated,
         totals=outcome.totals.with_output(outcome.output),
     )
 
 
-def fields_of(fields: dict[str, Any]) -> dict[str, Any]:
+def restore_fields(fields: dict[str, Any]) -> dict[str, Any]:
     """Restore the types of an error's fields after deserialization."""
     if fields.get("error_type"):
         return {**fields, "error_type": ErrorType(fields["error_type"])}

@@ -59,7 +59,7 @@ _CREDIT_S = 0.2  # The time over which a peer's load is measured to adjust its c
 _MAX_SHARE = 1.25  # A peer above this multiple of the average load is not preferred for its cache.
 
 
-async def _confirmed() -> None:
+async def _skip_confirmation() -> None:
     """Do nothing. This is the default `confirm` callback, for a client that cannot be replaced."""
 
 
@@ -100,7 +100,7 @@ class Pool:
         timings: Timings | None = None,
         is_late: Callable[[], bool] = lambda: False,
         good_for_s: float = 0.0,
-        confirm: Callable[[], Awaitable[None]] = _confirmed,
+        confirm: Callable[[], Awaitable[None]] = _skip_confirmation,
     ) -> None:
         self.good_for_s = good_for_s
         self.confirm = confirm
@@ -117,7 +117,7 @@ class Pool:
         self.queue: deque[AnyRequest] = deque()
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
-        self.is_held = False
+        self.is_paused = False
         self._peers = [PoolPeer(self, actor) for actor in peers]
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
@@ -213,10 +213,10 @@ class Pool:
             if peer.is_up and not peer.open:
                 peer.check()
 
-    def hold(self, is_held: bool) -> None:
+    def set_paused(self, is_paused: bool) -> None:
         """Stop or resume sending new requests."""
-        self.is_held = is_held
-        if not is_held:
+        self.is_paused = is_paused
+        if not is_paused:
             self.wake()
 
     def is_quiet(self) -> bool:
@@ -225,8 +225,8 @@ class Pool:
         This is checked immediately before each send, because a suspended process may wake up after
         its lease has expired.
         """
-        self.is_held = self.is_held or self._is_late()
-        return self.is_held
+        self.is_paused = self.is_paused or self._is_late()
+        return self.is_paused
 
     def close(self) -> None:
         """Close all peers and discard their open requests."""
@@ -258,7 +258,7 @@ class Pool:
         if not self.queue:
             return
         free = sorted([peer for peer in self._peers if peer.can_send], key=PoolPeer.load)
-        batches, deferred = self._preferred(free)
+        batches, deferred = self._assign_by_cache(free)
         for number, peer in enumerate(free):
             batch = batches.get(peer, [])
             later = sum(len(batches.get(other, ())) for other in free[number:]) if batches else 0
@@ -286,7 +286,7 @@ class Pool:
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._on_batch_delay)
 
-    def _preferred(
+    def _assign_by_cache(
         self, free: Sequence[PoolPeer]
     ) -> tuple[dict[PoolPeer, list[AnyRequest]], list[AnyRequest]]:
         """Dequeue the next requests whose data a peer has cached, and assign them to that peer.
@@ -308,7 +308,7 @@ class Pool:
             best = None
             most = 0
             for peer in holders if request.caching is not None else ():
-                if capacity[peer] > 0 and (size := peer.cache.bytes_held(request)) > most:
+                if capacity[peer] > 0 and (size := peer.cache.cached_bytes(request)) > most:
                     best = peer
                     most = size
             if best is None:
@@ -459,7 +459,7 @@ class PoolPeer:
 
     def channel_closed(self, error: PeerLost) -> None:
         """Treat the open requests as lost."""
-        self._lost(error)
+        self._on_connection_lost(error)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -507,7 +507,7 @@ class PoolPeer:
                 self, self.pool.client, time.monotonic(), self.pool.good_for_s
             )
         except AgentRaftError as error:
-            self._lost(error)
+            self._on_connection_lost(error)
             return
         must_confirm = self._had_channel
         self._had_channel = True
@@ -546,7 +546,7 @@ class PoolPeer:
             try:
                 await self._ping()
             except AgentRaftError as error:
-                self._lost(error)
+                self._on_connection_lost(error)
                 return
             self._silent_since = time.monotonic()
         self._is_watching = False
@@ -646,7 +646,7 @@ class PoolPeer:
             )
             loaded = loaded or decode(await self.actor.call("load", data), Loaded)
         except AgentRaftError as error:
-            self._lost(error)
+            self._on_connection_lost(error)
             return
         self._loading -= len(requests)
         if loaded.identity == definition:
@@ -677,7 +677,7 @@ class PoolPeer:
             waiting.appendleft(request)
         self._settle()
 
-    def _lost(self, error: Exception) -> None:
+    def _on_connection_lost(self, error: Exception) -> None:
         """Close the channel, report the open requests as lost, and wait for the peer to recover."""
         self.is_up = False
         self._take_replies()  # Replies that arrived before the loss are still valid.

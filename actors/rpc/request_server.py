@@ -182,7 +182,7 @@ class RequestServer(Generic[R]):
         queue = self._queues[client] = ClientQueue(self, client, channel, opened_at, max_age_s)
         return queue
 
-    def known(self, client: str) -> ClientQueue[R] | None:
+    def find_queue(self, client: str) -> ClientQueue[R] | None:
         """Return the queue of a client, or None if it is not connected."""
         return self._queues.get(client)
 

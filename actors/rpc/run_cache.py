@@ -117,7 +117,7 @@ class CacheIndex:
     def __len__(self) -> int:
         return len(self._runs)
 
-    def bytes_held(self, request: StepRequest | VerdictRequest) -> int:
+    def cached_bytes(self, request: StepRequest | VerdictRequest) -> int:
         """Return how many bytes of the request's task and parent outputs the peer has cached."""
         entry = self._entry(request)
         if entry is None or request.caching is None:

@@ -5,7 +5,7 @@ messages, and the actor holds the call until it has messages to return. Ray does
 of an async actor in order, so batches are numbered. A batch is never resent: a failed call ends
 the session.
 
-Ray fails the held call when the actor dies, but does not notify an actor when its caller dies. A
+Ray fails the open call when the actor dies, but does not notify an actor when its caller dies. A
 session therefore expires unless its client renews it.
 """
 
@@ -39,8 +39,8 @@ _RENEW_S = 3.0
 # is barely delayed and concurrent runs share the cost of a call.
 _LINGER_PER_MESSAGE_S = 0.004
 _MAX_LINGER_S = 0.02
-_MAX_HELD_CALLS = 2
-_MAX_OPEN_CALLS = 4  # Must exceed `_MAX_HELD_CALLS`, or the client could not send.
+_MAX_OPEN_CALLS = 2
+_MAX_OPEN_CALLS = 4  # Must exceed `_MAX_OPEN_CALLS`, or the client could not send.
 _MAX_BATCH_BYTES = 4 * 1024 * 1024  # A larger message is sent alone.
 # Ray passes an argument through its object store, which costs more CPU, if the argument exceeds
 # 100 KB or all arguments exceed 10 MB.
@@ -106,7 +106,7 @@ class _Session(ABC):
     def _schedule_flush(self) -> None: ...
 
     @abstractmethod
-    def _lost(self, reason: str) -> PeerLost: ...
+    def _peer_lost_error(self, reason: str) -> PeerLost: ...
 
     def _next_batch(self) -> _Batch:
         messages: list[bytes] = []
@@ -129,10 +129,10 @@ class _Session(ABC):
                     if self.receiver is not None:
                         self.receiver.message_received(message)
                 if batch.is_last:
-                    self.abort(self._lost("the actor closed it"))
+                    self.abort(self._peer_lost_error("the actor closed it"))
         except Exception as error:
             # Later messages may depend on the message that failed.
-            self.abort(self._lost(f"a message could not be processed: {error!r}"))
+            self.abort(self._peer_lost_error(f"a message could not be processed: {error!r}"))
             raise
 
 
@@ -176,7 +176,7 @@ class ClientSession(_Session):
                 call.cancel()
             self._actor.notify("close_session", self._id)
 
-    def _lost(self, reason: str) -> PeerLost:
+    def _peer_lost_error(self, reason: str) -> PeerLost:
         name = self._actor.name
         return PeerLost(f"the session with actor {name} has ended ({reason})", peer=name)
 
@@ -211,9 +211,9 @@ class ClientSession(_Session):
         if call.cancelled():  # The session is closed, or its event loop is shutting down.
             self.close()
         elif (error := call.exception()) is not None:
-            self.abort(self._lost(str(error)))
+            self.abort(self._peer_lost_error(str(error)))
         elif call.result() is None:
-            self.abort(self._lost("it expired, or the actor restarted"))
+            self.abort(self._peer_lost_error("it expired, or the actor restarted"))
         else:
             self._receive(call.result())
             self._schedule_flush()
@@ -225,13 +225,13 @@ class _ServerSession(_Session):
     def __init__(self) -> None:
         super().__init__()
         self.silent_ticks = 0
-        self._held: deque[asyncio.Future[bytes]] = deque()
+        self._open_calls: deque[asyncio.Future[bytes]] = deque()
 
     async def exchange(self, data: bytes) -> bytes:
         self.silent_ticks = 0
         self._receive(data)
         result: asyncio.Future[bytes] = self._loop.create_future()
-        self._held.append(result)
+        self._open_calls.append(result)
         self._schedule_flush()
         return await result
 
@@ -240,7 +240,7 @@ class _ServerSession(_Session):
         self.receiver = None
         self._schedule_flush()
 
-    def _lost(self, reason: str) -> PeerLost:
+    def _peer_lost_error(self, reason: str) -> PeerLost:
         return PeerLost(f"the session of a client has ended ({reason})")
 
     def _schedule_flush(self) -> None:
@@ -249,8 +249,10 @@ class _ServerSession(_Session):
 
     def _flush(self) -> None:
         self._next_flush = None
-        while len(self._held) > (0 if self._outbox or self.receiver is None else _MAX_HELD_CALLS):
-            if not (result := self._held.popleft()).cancelled():
+        while len(self._open_calls) > (
+            0 if self._outbox or self.receiver is None else _MAX_OPEN_CALLS
+        ):
+            if not (result := self._open_calls.popleft()).cancelled():
                 result.set_result(encode(self._next_batch()))
 
 

@@ -26,7 +26,7 @@ from agentraft_ray._cli.batch_definition import (
 from agentraft_ray._cli.cancel import cancel_rows, pause
 from agentraft_ray._cli.coordinators import (
     as_ctrl_c,
-    cluster_of,
+    connect_or_launch,
     in_process,
     names_input,
     resolve_pipeline,
@@ -66,7 +66,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
-from agentraft_ray._protocol.records import OnReject, abbreviated
+from agentraft_ray._protocol.records import OnReject, abbreviate
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
@@ -85,7 +85,7 @@ from agentraft_ray.batch._rows.outcomes import GONE
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
-from agentraft_ray.cluster._pipeline_references import budget_of
+from agentraft_ray.cluster._pipeline_references import build_budget
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -520,7 +520,7 @@ class _Job:
         self._overwrite = overwrite
         self._columns = columns or None
         self._line = None if quiet else ProgressLine()
-        self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
+        self._limits = {**limits, "budget": build_budget(dict(map(pair, total)))}
 
     def execute(
         self,
@@ -675,7 +675,7 @@ class _Job:
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
         path, verifier, settings = self._definition(pipeline)
         with (
-            cluster_of(self._deployment)
+            connect_or_launch(self._deployment)
             if self._on_cluster
             else in_process(self._deployment, is_dry=self._is_dry)
         ) as host:
@@ -904,7 +904,7 @@ def _input_text(row: BatchRow) -> str:
 
 
 def _cell(value: object) -> str:
-    return abbreviated("" if value is None else str(value), _MAX_CELL_CHARS)
+    return abbreviate("" if value is None else str(value), _MAX_CELL_CHARS)
 
 
 @batch.command()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
-from agentraft_ray._cli.coordinators import cluster_of
+from agentraft_ray._cli.coordinators import connect_or_launch
 from agentraft_ray._cli.options import cluster_option, json_option, store_options, with_client
 from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._cli.prompt_options import engine_option
@@ -97,7 +97,7 @@ def audit_command(
         if not options["shadow"]:
             raise InvalidConfig("--plot requires --shadow.")
     needs_fleet = on_cluster and (options["shadow"] or options["all_voters"])
-    with only_results_on_stdout(), cluster_of(deployment) if needs_fleet else nullcontext():
+    with only_results_on_stdout(), connect_or_launch(deployment) if needs_fleet else nullcontext():
         estimate = with_client(deployment, lambda client: _audit(client, name, **options))
     if printer.as_json:
         printer.document(estimate)
@@ -181,7 +181,7 @@ async def _coordinator(
     calls_models: bool = False,
 ) -> Coordinator:
     from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
-    from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
+    from agentraft_ray.coordinator._wrap import create_coordinator  # noqa: PLC0415
 
     add_project_to_path()
     last = await last_definition(client, name)
@@ -195,7 +195,7 @@ async def _coordinator(
             "MODULE:NAME, and --verifier if it has one."
         )
     compiled = load_pipeline(found, verifier or last.verifier, last.settings)
-    return coordinator_of(compiled, client.store, client.logs.cipher)
+    return create_coordinator(compiled, client.store, client.logs.cipher)
 
 
 async def _read_answers(client: Client, name: str, file: str, column: str) -> dict[Any, Any]:

@@ -20,7 +20,7 @@ import redis
 from agentraft_ray import __version__
 from agentraft_ray._cli.options import impatient
 from agentraft_ray._providers import PROVIDERS
-from agentraft_ray._settings import ClusterSettings, store_of
+from agentraft_ray._settings import ClusterSettings, create_store
 from agentraft_ray._util.extras import EXTRAS, describe_missing, install_command, missing_modules
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange
@@ -98,7 +98,7 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
 
 
 async def _store(settings: ClusterSettings) -> list[Check]:
-    store = store_of(impatient(settings))
+    store = create_store(impatient(settings))
     try:
         started = time.perf_counter()
         await store.open()
@@ -349,7 +349,7 @@ def _ray() -> Check:
 
 def _notifications(settings: ClusterSettings) -> Iterator[Check]:
     try:
-        if notifications_of(settings).checked():
+        if notifications_of(settings).validate():
             yield Check(what="notify", state="ok", found="the URLs are valid; nothing was sent")
     except AgentRaftError as error:
         yield Check(what="notify", state="missing", found="unusable settings", fix=str(error))

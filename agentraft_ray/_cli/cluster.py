@@ -406,17 +406,17 @@ def _lock_state_file(deployment: ClusterSettings, name: str) -> Iterator[Any]:
     """
     file = _state_file(deployment, name)
     private_folder(file.parent)
-    with open_private(file, "a+") as held:
+    with open_private(file, "a+") as lock_file:
         try:
-            fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise _already_running(name) from None
 
         def write_state(values: dict[str, Any]) -> None:
-            held.seek(0)
-            held.truncate()
-            held.write(json.dumps(values))
-            held.flush()
+            lock_file.seek(0)
+            lock_file.truncate()
+            lock_file.write(json.dumps(values))
+            lock_file.flush()
 
         write_state({"pid": os.getpid(), "name": name, "is_ready": False})
         try:

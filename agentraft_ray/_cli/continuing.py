@@ -13,7 +13,7 @@ from dataclasses import replace
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
 from agentraft_ray._cli.prompt_options import PromptJob
 from agentraft_ray._engine.decided_values import may_continue
-from agentraft_ray._engine.definitions import Definition, definition_in, is_ambiguous
+from agentraft_ray._engine.definitions import Definition, is_ambiguous, read_definition
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.coordinator._coordinator import Coordinator
-from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.coordinator._wrap import create_coordinator
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.verifier._combined import may_call_model
 
@@ -84,7 +84,7 @@ class DecidedRuns:
     def _coordinator(self, compiled: CompiledPipeline) -> Coordinator:
         logs = self._client.logs
         lease_ttl_s = self._client.lease_ttl_s
-        return coordinator_of(compiled, logs.store, logs.cipher, lease_ttl_s=lease_ttl_s)
+        return create_coordinator(compiled, logs.store, logs.cipher, lease_ttl_s=lease_ttl_s)
 
     async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
         """Load the pipeline of a run without a parent, or return None if it is not importable.
@@ -100,7 +100,7 @@ class DecidedRuns:
                     "Several pipelines have its name and steps. Use the run's own program, or "
                     "`agentraft resume --pipeline`."
                 )
-            compiled = await self._load(await definition_in(client.store, admitted.definition_id))
+            compiled = await self._load(await read_definition(client.store, admitted.definition_id))
             state = await client.logs.fold(run_id)
             if compiled and (refusal := find_refusal(state, compiled.plan, is_requested=False)):
                 raise InvalidConfig(f"Its pipeline has changed: {refusal.changed}.")

@@ -14,13 +14,13 @@ from agentraft_ray._cli.options import RunOptions, with_client
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._protocol.releases import find_refusal
-from agentraft_ray._settings import ClusterSettings, cipher_of, load_settings, store_of
+from agentraft_ray._settings import ClusterSettings, create_cipher, create_store, load_settings
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline, pipeline_of_run
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._notify.destinations import notifications_of
-from agentraft_ray.coordinator._wrap import coordinator_of, warn_about_missing
+from agentraft_ray.coordinator._wrap import create_coordinator, warn_about_missing
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.serve.settings import ServeSettings
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = [
     "as_ctrl_c",
     "check_recorded_pipeline",
-    "cluster_of",
+    "connect_or_launch",
     "in_process",
     "names_input",
     "resolve_pipeline",
@@ -80,7 +80,7 @@ def resolve_pipeline(
     )
 
 
-def cluster_of(deployment: ClusterSettings) -> Cluster:
+def connect_or_launch(deployment: ClusterSettings) -> Cluster:
     """Connect to the configured deployment, or launch it."""
     deployment = use_local_ray(deployment)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
@@ -100,11 +100,11 @@ class _Process:
     def __init__(
         self, deployment: ClusterSettings, on_event: EventHook | None, *, is_dry: bool
     ) -> None:
-        self.store = store_of(deployment)
+        self.store = create_store(deployment)
         self._deployment = deployment
         self._on_event = on_event
         self._is_dry = is_dry
-        self._notify = None if is_dry else notifications_of(deployment).checked()
+        self._notify = None if is_dry else notifications_of(deployment).validate()
 
     def coordinator(
         self,
@@ -115,7 +115,7 @@ class _Process:
     ) -> Coordinator:
         """Return a coordinator for a pipeline, and record its import path in the store."""
         compiled = load_pipeline(pipeline, verifier or "", settings)
-        coordinator = self._hosted(compiled, on_event)
+        coordinator = self._create_coordinator(compiled, on_event)
         if isinstance(pipeline, str) and not self._is_dry:
             run_sync_loop().run(keep(self.store, compiled))
         return coordinator
@@ -127,14 +127,16 @@ class _Process:
             lambda client: pipeline_of_run(client.logs, run_id, _configured_pipelines()),
             follows=True,
         )
-        return self._hosted(compiled, self._on_event)
+        return self._create_coordinator(compiled, self._on_event)
 
-    def _hosted(self, compiled: CompiledPipeline, on_event: EventHook | None) -> Coordinator:
+    def _create_coordinator(
+        self, compiled: CompiledPipeline, on_event: EventHook | None
+    ) -> Coordinator:
         warn_about_missing(compiled.verifiers)
-        return coordinator_of(
+        return create_coordinator(
             compiled,
             self.store,
-            cipher_of(self._deployment),
+            create_cipher(self._deployment),
             on_event,
             lease_ttl_s=self._deployment.lease_ttl_s,
             notify=self._notify,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.coordinators import cluster_of, resolve_pipeline
+from agentraft_ray._cli.coordinators import connect_or_launch, resolve_pipeline
 from agentraft_ray._cli.options import (
     RunOptions,
     check_outputs,
@@ -42,7 +42,7 @@ from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import listed_runs
-from agentraft_ray.cluster._pipeline_references import budget_of, load_pipeline
+from agentraft_ray.cluster._pipeline_references import build_budget, load_pipeline
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -269,7 +269,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
             errors=options["errors"] or (),
             name=name,
             confirm=options["yes"] or partial(_confirm, printer),
-            budget=budget_of(dict(map(pair, options["budget"]))),
+            budget=build_budget(dict(map(pair, options["budget"]))),
             max_concurrency=options["concurrency"],
             on_progress=(lambda _: None) if options["quiet"] else None,
             on_cluster=on_cluster,
@@ -408,11 +408,11 @@ def _configured_wrap(
     from agentraft_ray.coordinator._wrap import wrap  # noqa: PLC0415
 
     if not on_cluster:
-        from agentraft_ray._settings import store_of  # noqa: PLC0415
+        from agentraft_ray._settings import create_store  # noqa: PLC0415
 
-        yield partial(wrap, store=store_of(deployment))
+        yield partial(wrap, store=create_store(deployment))
         return
-    with cluster_of(deployment) as cluster:
+    with connect_or_launch(deployment) as cluster:
         yield partial(wrap, cluster=cluster)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agentraft_ray._cli.main import main
-from agentraft_ray._cli.options import client_of, store_options
+from agentraft_ray._cli.options import open_client, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
@@ -94,7 +94,7 @@ def _execute(
     require_extra("A batch on Kubernetes", "cluster")
 
     async def execute() -> int | None:
-        async with client_of(deployment, follows=True) as client:
+        async with open_client(deployment, follows=True) as client:
             return await work(client)
 
     return run_until_signal(execute, INTERRUPTED)

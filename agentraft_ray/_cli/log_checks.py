@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from agentraft_ray._cli.options import client_of
+from agentraft_ray._cli.options import open_client
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray.client import AuditReport, Client, RunFilter
@@ -80,11 +80,11 @@ async def _audit_runs(
     deployment: ClusterSettings,
 ) -> _Findings:
     if file is not None:
-        from agentraft_ray._settings import cipher_of  # noqa: PLC0415
+        from agentraft_ray._settings import create_cipher  # noqa: PLC0415
 
         text = file.read_text()  # noqa: ASYNC240 - no other task is running
-        return _Findings([await audit_file(text, cipher_of(deployment))], {}, 0)
-    async with client_of(deployment) as client:
+        return _Findings([await audit_file(text, create_cipher(deployment))], {}, 0)
+    async with open_client(deployment) as client:
         wanted, unlisted = await _all_runs(client) if is_all else (list(run_ids), 0)
         if export is not None:
             text = await client.export(wanted[0])

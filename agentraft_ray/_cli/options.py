@@ -35,7 +35,6 @@ __all__ = [
     "applicable_options",
     "by_option",
     "check_outputs",
-    "client_of",
     "cluster_option",
     "discard_option",
     "fresh_option",
@@ -43,6 +42,7 @@ __all__ = [
     "impatient",
     "input_options",
     "json_option",
+    "open_client",
     "pair",
     "pipeline_option",
     "quiet_option",
@@ -115,13 +115,13 @@ def store_options(command: Command) -> Command:
 
     @functools.wraps(command)
     def with_deployment(*args: Any, **kwargs: Any) -> Any:
-        from agentraft_ray._settings import settings_of  # noqa: PLC0415 - slow import
+        from agentraft_ray._settings import create_settings  # noqa: PLC0415 - slow import
 
         given = given_store_options()
         if "config" in given:
             os.environ["AGENTRAFT_CONFIG"] = given.pop("config")
         _reject_password(given.get("store", ""))
-        return command(*args, deployment=settings_of(**given), **kwargs)
+        return command(*args, deployment=create_settings(**given), **kwargs)
 
     vars(with_deployment).setdefault("__click_params__", []).extend(store_parameters(hidden=True))
     return with_deployment
@@ -333,7 +333,9 @@ def impatient(deployment: ClusterSettings) -> ClusterSettings:
 
 
 @asynccontextmanager
-async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
+async def open_client(
+    deployment: ClusterSettings, *, follows: bool = False
+) -> AsyncIterator[Client]:
     """Yield an open client for the configured store.
 
     If `follows` is true, the client waits for an unavailable store as long as a run would.
@@ -344,7 +346,7 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
         StoreUnavailable: The store does not respond.
         DurabilityUnverified: The store does not provide the required durability.
     """
-    from agentraft_ray._settings import cipher_of, store_of  # noqa: PLC0415
+    from agentraft_ray._settings import create_cipher, create_store  # noqa: PLC0415
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
@@ -353,10 +355,10 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
     # A read-only command must not create the data directory.
     store: CheckpointStore
     if has_runs:
-        store = store_of(deployment if follows else impatient(deployment))
+        store = create_store(deployment if follows else impatient(deployment))
     else:
         store = InMemoryCheckpointStore()
-    client = Client(store, cipher_of(deployment), lease_ttl_s=deployment.lease_ttl_s)
+    client = Client(store, create_cipher(deployment), lease_ttl_s=deployment.lease_ttl_s)
     try:
         await store.open()
         yield client
@@ -368,10 +370,10 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
 def with_client(
     deployment: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
 ) -> T:
-    """Return the result of `work` with an open client. See `client_of`."""
+    """Return the result of `work` with an open client. See `open_client`."""
 
     async def call() -> T:
-        async with client_of(deployment, follows=follows) as client:
+        async with open_client(deployment, follows=follows) as client:
             return await work(client)
 
     return asyncio.run(call())

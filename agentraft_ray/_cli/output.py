@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from agentraft_ray._protocol.records import abbreviated, waits_only_for_humans
+from agentraft_ray._protocol.records import abbreviate, waits_only_for_humans
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.terminal import table_text
-from agentraft_ray._util.untrusted_text import coded, written_out
+from agentraft_ray._util.untrusted_text import format_code_point, replace_hidden
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.trace import Action, BlockedAction
 
@@ -38,7 +38,7 @@ __all__ = [
     "describe_action",
     "describe_block",
     "echo",
-    "exit_of",
+    "exit_code",
     "file_errors",
     "item_id",
     "only_results_on_stdout",
@@ -69,7 +69,7 @@ _STOPPED_BY = frozenset({"CircuitBreakerOpen", "BudgetExhausted"})
 _BY_SEVERITY = (INTERRUPTED, FAILED, STOPPED, SUSPENDED, APPROVAL, OK)
 
 
-def exit_of(result: RunResult) -> int:
+def exit_code(result: RunResult) -> int:
     """Return the exit code for a run's result."""
     if result.success:
         return OK
@@ -185,7 +185,7 @@ def as_json(plain: Any, indent: int | None = None) -> str:
     Control and bidirectional characters are escaped. Non-ASCII letters are kept.
     """
     text = json.dumps(plain, indent=indent, ensure_ascii=False, default=str)
-    return written_out(text, lambda char, times: json.dumps(char)[1:-1] * times)
+    return replace_hidden(text, lambda char, times: json.dumps(char)[1:-1] * times)
 
 
 def clean(text: str) -> str:
@@ -193,7 +193,7 @@ def clean(text: str) -> str:
 
     Newlines and tabs are kept.
     """
-    return written_out(text.replace("\r\n", "\n"), coded)
+    return replace_hidden(text.replace("\r\n", "\n"), format_code_point)
 
 
 def ago(at: float) -> str:
@@ -217,9 +217,9 @@ def item_id(wait: WaitView) -> str:
 
 def describe_action(action: Action, run_id: str) -> str:
     """Return one line about an action of the run `run_id` or of one of its child runs."""
-    arguments = abbreviated(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
+    arguments = abbreviate(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
     step = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
-    error = f": {abbreviated(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
+    error = f": {abbreviate(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
     line = f"{action.name} {arguments} in step {step}: {action.status}{error}".replace("\n", " ")
     return f"{line} [{action.id}]" if action.id else line
 

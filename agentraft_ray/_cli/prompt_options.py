@@ -64,11 +64,11 @@ class PromptJob(NamedTuple):
 
     @property
     def withheld(self) -> list[str]:
-        """The names of the server settings whose values `stored` has removed."""
+        """The names of the server settings whose values `for_storage` has removed."""
         groups = _groups_of(_engine_options(self.options.get("engine", "{}")))
         return [name for name in PROGRAM_OPTIONS if any(it.get(name, "") is None for it in groups)]
 
-    def stored(self) -> PromptJob:
+    def for_storage(self) -> PromptJob:
         """Return the job without the values that could run a program in the process that reads it.
 
         Anyone who can write to the store can forge a job, so readers call this too.

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 import click
 
-from agentraft_ray._cli.options import Command, by_option, client_of, json_option, store_options
+from agentraft_ray._cli.options import Command, by_option, json_option, open_client, store_options
 from agentraft_ray._cli.output import (
     Printer,
     as_json,
@@ -25,17 +25,17 @@ from agentraft_ray._cli.output import (
     only_results_on_stdout,
 )
 from agentraft_ray._cli.review_csv import (
-    decision_of,
+    build_decision,
     disputes_text,
     export_items,
+    format_value,
     import_decisions,
-    text_of,
-    wait_of,
+    parse_item_id,
     with_text,
 )
 from agentraft_ray._cli.serve import run_monitor
-from agentraft_ray._cli.transcript import highlighted
-from agentraft_ray._protocol.records import WaitCause, abbreviated
+from agentraft_ray._cli.transcript import highlight_ranges
+from agentraft_ray._protocol.records import WaitCause, abbreviate
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
@@ -54,7 +54,7 @@ from agentraft_ray.client import (
     ShownValue,
 )
 from agentraft_ray.client._accepted import Offer
-from agentraft_ray.client._decisions import RunDecisions, send_held
+from agentraft_ray.client._decisions import RunDecisions, send_pending
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES, ReviewOrder
 
 __all__ = ["review"]
@@ -127,10 +127,10 @@ def _in_store(work: Callable[..., Awaitable[Sequence[str] | None]]) -> Command:
     """Pass a client and a printer to a command, and continue the runs or items that it returns."""
 
     async def run(printer: Printer, deployment: ClusterSettings, options: dict[str, Any]) -> None:
-        async with client_of(deployment) as client:
+        async with open_client(deployment) as client:
             if options.get("batch"):  # A misspelled name must not look like an empty inbox.
                 await BatchTable(client.logs, options["batch"]).head()
-            decided = await send_held(client.logs, waits=False)
+            decided = await send_pending(client.logs, waits=False)
             decided += await work(client, printer, **options) or ()
             if decided:
                 await _continue(client, printer, {name.partition(":")[0] for name in decided})
@@ -217,7 +217,7 @@ async def list_items(
     for entry in page.entries:  # A table would cut the ids.
         wait = entry.wait
         row = f"  row {entry.row_id}" if entry.row_id else ""
-        about = abbreviated(entry.finding or wait.question or entry.goal, 100)
+        about = abbreviate(entry.finding or wait.question or entry.goal, 100)
         if order == "score" and entry.score is not None:
             row += f"  score {entry.score:.2f}"
         printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
@@ -267,7 +267,7 @@ async def show(client: Client, printer: Printer, item: str, step: str | None) ->
     Examples:
       agentraft review show memo-17
     """  # noqa: D301
-    found = await client.reviews.item(*wait_of(await _item_named(client, item, step, None)))
+    found = await client.reviews.item(*parse_item_id(await _item_named(client, item, step, None)))
     (printer.document if printer.as_json else _print_item)(found)
 
 
@@ -475,8 +475,8 @@ async def _decide(
     remove_notes: tuple[str, ...] = (),
 ) -> list[str]:
     named = await _item_named(client, item, step, None if blame else choice)
-    found = await client.reviews.item(*wait_of(named))
-    decision = decision_of(found, choice, value, by, note)
+    found = await client.reviews.item(*parse_item_id(named))
+    decision = build_decision(found, choice, value, by, note)
     removed = [_whole_note(found, blame, start) for start in remove_notes]
     await client.decide(
         replace(decision, fields=fields, blame=blame, effects=effects, remove_notes=removed)
@@ -501,7 +501,7 @@ async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None
         run = await RunDecisions.read(client.logs, run_id)
         if (end := run.state.finished) and (len(run_ids) == 1 or end.error):
             printer.note(f"Run {run_id}: {end.outcome}")
-        for wait in run.undecided():
+        for wait in run.undecided_waits():
             printer.note(f"Still waiting ({wait.cause}): agentraft review {run_id}:{wait.id}")
 
 
@@ -576,7 +576,7 @@ def _print_item(item: ReviewItem) -> None:
     title = "output" if wait.edited_by is None else f"output, edited by {wait.edited_by}"
     _section(title, None if wait.cause == "disagreement" else item.output)
     if item.disputes:
-        _section("record", text_of(item.merged))
+        _section("record", format_value(item.merged))
         _section("disputed fields (accept --field NAME=VALUE)", disputes_text(item))
     for one in () if item.disputes else item.candidates:
         _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
@@ -615,7 +615,7 @@ def _side_by_side(effect: EarlierEffectView, call: NewCallView | None) -> str:
 def _section(title: str, value: ShownValue | str | None) -> None:
     if not value:
         return
-    text = clean(value) if isinstance(value, str) else highlighted(value.text, value.marks)
+    text = clean(value) if isinstance(value, str) else highlight_ranges(value.text, value.marks)
     # Each line is marked, so that the text cannot imitate this command's own lines.
     echo(
         click.style(clean(title).replace("\n", " "), bold=True)

@@ -51,7 +51,7 @@ class ImportReport:
     late: list[str] = field(default_factory=list)
 
 
-def wait_of(item: str) -> tuple[str, str]:
+def parse_item_id(item: str) -> tuple[str, str]:
     """Return the ids of the run and the wait in an `item_id`."""
     run_id, _, wait_id = item.partition(":")
     if not re.fullmatch("[0-9a-f]{32}", wait_id):
@@ -59,7 +59,7 @@ def wait_of(item: str) -> tuple[str, str]:
     return run_id, wait_id
 
 
-def decision_of(item: ReviewItem, kind: str, text: str | None, by: str, note: str) -> Decision:
+def build_decision(item: ReviewItem, kind: str, text: str | None, by: str, note: str) -> Decision:
     """Return a decision, which `Client.decide` validates. `text` may be a candidate's id."""
     decision = Decision(
         item.wait.run_id, item.wait.id, cast("DecisionKind", kind), by=by, note=note
@@ -78,10 +78,10 @@ def with_text(decision: Decision, text: str, output: object, about: WaitSubject)
     if about == "failure" and not isinstance(output, dict | list):  # Its type reads the text.
         return replace(decision, fields={"": text})
     is_output = decision.kind == "accept" and about in ("output", "failure", "result")
-    return replace(decision, value=value_of(text, output) if is_output else text)
+    return replace(decision, value=parse_value(text, output) if is_output else text)
 
 
-def value_of(text: str, output: object) -> object:
+def parse_value(text: str, output: object) -> object:
     """Parse the replacement of an output: text for a string, and otherwise JSON."""
     try:
         return text if isinstance(output, str) else exact_json(text)
@@ -91,8 +91,8 @@ def value_of(text: str, output: object) -> object:
         ) from None
 
 
-def text_of(value: object) -> str:
-    """Return the text that `value_of` parses to a value."""
+def format_value(value: object) -> str:
+    """Return the text that `parse_value` parses to a value."""
     return value if isinstance(value, str) else _json(value, indent=2)
 
 
@@ -124,7 +124,9 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
                 cells = _cells(await client.reviews.item(entry.wait.run_id, entry.wait.id))
             except WaitEnded:
                 continue
-            writer.writerow({name: _escaped(_fitted(text)) for name, text in cells.items()})
+            writer.writerow(
+                {name: _escape_cell(_truncate_to_cell(text)) for name, text in cells.items()}
+            )
             count += 1
     return count
 
@@ -135,7 +137,7 @@ def _cells(item: ReviewItem) -> dict[str, str]:
     shown = output.text if output else ""
     draft = wait.invalid_edit.text if wait.invalid_edit else ""
     if draft and isinstance(item.merged, str):
-        draft = text_of(json.loads(draft))
+        draft = format_value(json.loads(draft))
     candidates = () if item.disputes else item.candidates
     cells = {
         "id": item_id(wait),
@@ -155,7 +157,7 @@ def _cells(item: ReviewItem) -> dict[str, str]:
             + [f"#{one.id} ({one.kind}ed by {one.by}): {one.shown.text}" for one in item.decided]
         ),
         "disputes": clean(disputes_text(item)),
-        "output": clean(text_of(item.merged)) if item.disputes else shown,
+        "output": clean(format_value(item.merged)) if item.disputes else shown,
         "value": draft,
     }
     subject = (
@@ -163,13 +165,13 @@ def _cells(item: ReviewItem) -> dict[str, str]:
         if wait.about == "running"
         else ("question", "disputes", "candidates", "output", "value")
     )
-    is_complete = all(_fitted(cells[name]) == cells[name] for name in subject)
+    is_complete = all(_truncate_to_cell(cells[name]) == cells[name] for name in subject)
     return cells | {
         "choices": ", ".join(one for one in wait.decisions if is_complete or one == "reject")
     }
 
 
-def _fitted(text: str) -> str:
+def _truncate_to_cell(text: str) -> str:
     """Return a text that fits a cell, with a notice if its end is missing."""
     units = text.encode("utf-16-le")
     if len(units) <= 2 * _MAX_CELL_UNITS:
@@ -185,7 +187,7 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
     seen = set[str]()
     valid: list[tuple[str, Decision, str]] = []
     for number, row in _decided_rows(path):
-        name = _unescaped(row["id"])
+        name = _unescape_cell(row["id"])
         mark = digest_of_parts(*(row[key].encode() for key in ("id", "decision", "value"))).hex()[
             :24
         ]
@@ -193,7 +195,7 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
             problems.append(f"row {number}: the item already has a decision in this file")
         seen.add(name)
         try:
-            if (decision := await _checked(client, row, by, mark)) is None:
+            if (decision := await _validate_decision(client, row, by, mark)) is None:
                 report.repeated.append(name)
             else:
                 valid.append((name, decision, f"{mark}-{uuid.uuid4().hex}"))
@@ -215,11 +217,13 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
     return report
 
 
-async def _checked(client: Client, row: dict[str, str], by: str, mark: str) -> Decision | None:
+async def _validate_decision(
+    client: Client, row: dict[str, str], by: str, mark: str
+) -> Decision | None:
     """Return a row's valid decision, or None if a command whose id starts with `mark` made it."""
     choice = row["decision"].strip().lower()
-    name, note = (_unescaped(row.get(column, "")) for column in ("id", "note"))
-    run_id, wait_id = wait_of(name)
+    name, note = (_unescape_cell(row.get(column, "")) for column in ("id", "note"))
+    run_id, wait_id = parse_item_id(name)
     run = await RunDecisions.read(client.logs, run_id)
     if any(first.id.startswith(mark) for first in run.about(wait_id)[:1]):
         return None
@@ -227,7 +231,9 @@ async def _checked(client: Client, row: dict[str, str], by: str, mark: str) -> D
     cells = _cells(item)
     if choice in item.wait.decisions and choice not in cells["choices"].split(", "):
         raise InvalidConfig(f"the item is too long for a spreadsheet. Use: agentraft review {name}")
-    output, value = (_unescaped(row.get(key, ""), cells["output"]) for key in ("output", "value"))
+    output, value = (
+        _unescape_cell(row.get(key, ""), cells["output"]) for key in ("output", "value")
+    )
     if choice == "reject":
         value = ""
     elif output not in ("", value) and output.splitlines() != cells["output"].splitlines():
@@ -237,9 +243,9 @@ async def _checked(client: Client, row: dict[str, str], by: str, mark: str) -> D
         )
     elif value and value == cells["value"]:
         raise InvalidConfig("the 'value' cell still has the invalid edit. Correct or clear it.")
-    if "\r" not in text_of(item.merged):
+    if "\r" not in format_value(item.merged):
         value = value.replace("\r\n", "\n")
-    decision = decision_of(item, choice, value or None, by, note)
+    decision = build_decision(item, choice, value or None, by, note)
     await run.command(decision)
     return decision
 
@@ -266,10 +272,10 @@ def _decided_rows(path: Path) -> list[tuple[int, dict[str, str]]]:
         ) from None
 
 
-def _escaped(text: str) -> str:
+def _escape_cell(text: str) -> str:
     return f"'{text}" if _NEEDS_ESCAPE.match(text) else text
 
 
-def _unescaped(text: str, exported: str = "") -> str:
+def _unescape_cell(text: str, exported: str = "") -> str:
     """Remove a cell's escape, even if an edit of the `exported` text no longer needs the escape."""
     return text.removeprefix("'") if any(map(_NEEDS_ESCAPE.match, (text, exported))) else text

@@ -13,7 +13,7 @@ import click
 from agentraft_ray._cli.coordinators import (
     as_ctrl_c,
     check_recorded_pipeline,
-    cluster_of,
+    connect_or_launch,
     in_process,
     resolve_pipeline,
 )
@@ -43,20 +43,20 @@ from agentraft_ray._cli.output import (
     describe_action,
     describe_block,
     echo,
-    exit_of,
+    exit_code,
     only_results_on_stdout,
     worst,
 )
 from agentraft_ray._cli.show import event_line
-from agentraft_ray._engine.window import refused
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._engine.window import refusal_result
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
-from agentraft_ray.cluster._pipeline_references import budget_of, keep, load_pipeline
+from agentraft_ray.cluster._pipeline_references import build_budget, keep, load_pipeline
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import Task
 
@@ -249,7 +249,7 @@ def retry(
         raise click.UsageError("--id and --new-keys require --step, and --fresh excludes it.")
     given = dict(settings.given)
     # The budget of a retry belongs to the run, and not to its pipeline.
-    budget = budget_of(given.pop("budget", {})) if step is None else None
+    budget = build_budget(given.pop("budget", {})) if step is None else None
     _require_pipeline(pipeline, verifier, given)
     add_project_to_path()
     definition = resolve_pipeline(pipeline, verifier, RunOptions(given))
@@ -322,7 +322,7 @@ def _execute(
         only_results_on_stdout(),
         as_ctrl_c(signal.SIGINT),  # A background job starts with this signal ignored.
         as_ctrl_c(signal.SIGTERM),
-        cluster_of(deployment) if on_cluster else in_process(deployment, hook) as host,
+        connect_or_launch(deployment) if on_cluster else in_process(deployment, hook) as host,
     ):
         # An invalid pipeline would fail every run, so report it first.
         named = (
@@ -340,7 +340,7 @@ def _execute(
             except AgentRaftError as error:
                 if len(run_ids) == 1:
                     raise
-                results.append(refused(run_id, error))
+                results.append(refusal_result(run_id, error))
             except KeyboardInterrupt:
                 interrupted = True
                 if coordinator is not None:
@@ -392,9 +392,9 @@ def _report(
         if rest:
             printer.table(
                 ("run", "status", "reason"),
-                [(other.run_id, other.status, abbreviated(other.error or "")) for other in rest],
+                [(other.run_id, other.status, abbreviate(other.error or "")) for other in rest],
             )
-        if any(exit_of(result) == APPROVAL for result in rest):
+        if any(exit_code(result) == APPROVAL for result in rest):
             printer.note("To continue: agentraft review; then repeat this command.")
     if interrupted:
         suspended = [result.run_id for result in results if not result.success]
@@ -404,7 +404,7 @@ def _report(
             else "interrupted; repeat the command to resume"
         )
         return INTERRUPTED
-    return worst(map(exit_of, results))
+    return worst(map(exit_code, results))
 
 
 def _document(result: RunResult) -> dict[str, Any]:

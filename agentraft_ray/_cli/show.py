@@ -23,11 +23,11 @@ from agentraft_ray._cli.output import (
     echo,
     item_id,
 )
-from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
-from agentraft_ray._protocol.records import abbreviated, describe_waits
+from agentraft_ray._cli.transcript import highlight_ranges, print_transcript, print_value
+from agentraft_ray._protocol.records import abbreviate, describe_waits
 from agentraft_ray._util.display import price_text
 from agentraft_ray.client import RunFilter
-from agentraft_ray.client._summaries import STATUSES, listed_runs, statuses_of
+from agentraft_ray.client._summaries import STATUSES, listed_runs, parse_statuses
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -78,7 +78,7 @@ def _list_runs(
     after: str | None,
     is_all: bool,
 ) -> None:
-    wanted = RunFilter(statuses_of(status), pipeline, text)
+    wanted = RunFilter(parse_statuses(status), pipeline, text)
     page = with_client(
         deployment,
         lambda client: listed_runs(client.logs, wanted, None if is_all else limit, after),
@@ -471,7 +471,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         since = f", for {ago(view.waits_since)}" if view.waits_since else ""
         # Questions are printed in full below.
         reasons = [
-            abbreviated(reason) if reason.startswith("answer:") else reason
+            abbreviate(reason) if reason.startswith("answer:") else reason
             for reason in view.waiting_for
         ]
         printer.line(f"waits for {describe_waits(reasons)}{since}".replace("\n", " "))
@@ -559,7 +559,7 @@ def _print_output(printer: Printer, view: RunView, output: OutputView) -> None:
         f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} "
         f"bytes){summary}"
     )
-    echo(highlighted(output.text, output.highlights))
+    echo(highlight_ranges(output.text, output.highlights))
     for wait in view.waits:
         if (wait.about, wait.position) == (
             "output",

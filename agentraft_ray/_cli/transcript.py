@@ -18,7 +18,7 @@ from agentraft_ray.taxonomy import CostView
 if TYPE_CHECKING:
     from agentraft_ray.client import OutputView, Transcript, TranscriptCall
 
-__all__ = ["highlighted", "print_transcript", "print_value"]
+__all__ = ["highlight_ranges", "print_transcript", "print_value"]
 
 _MAX_CHARS = 1_000
 _MAX_LINES = 12
@@ -72,7 +72,7 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
         )
 
 
-def highlighted(text: str, ranges: Sequence[tuple[int, int]]) -> str:
+def highlight_ranges(text: str, ranges: Sequence[tuple[int, int]]) -> str:
     """Return a text with some of its ranges highlighted.
 
     Control characters are escaped. The highlighting appears only in a terminal.
@@ -102,7 +102,7 @@ def _print_outcome(
         printer.line()
     # Never shortened, because that could hide the offending words.
     if output is not None and output.highlights:
-        _print_lines("output", highlighted(output.text, output.highlights), "    ")
+        _print_lines("output", highlight_ranges(output.text, output.highlights), "    ")
     elif output is not None:
         print_value(printer, "output", output.text, full=full, indent="    ")
     elif transcript.status == "rejected":

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.batch_audit import importable_coordinator
-from agentraft_ray._cli.options import client_of, store_options
+from agentraft_ray._cli.options import open_client, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray.errors import InvalidConfig
@@ -81,7 +81,7 @@ async def _certify(
 ) -> int:
     from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
 
-    async with client_of(deployment) as client:
+    async with open_client(deployment) as client:
         report = await Audit(client, batch).calibrate(max_error_rate, review_cost=review_cost)
     echo(str(report))
     if out and report.bound:
@@ -167,7 +167,7 @@ def train_command(
     settings = Settings(inputs=names, **options)
     if plot:
         check_plot(plot)
-    store = StoreAccess(partial(client_of, deployment), importable_coordinator)
+    store = StoreAccess(partial(open_client, deployment), importable_coordinator)
     result = asyncio.run(train(settings, store))
     echo(f"\n{result}")
     if plot and result.report:

@@ -31,7 +31,7 @@ class AppendQueue(Generic[R]):
 
     Args:
         spawn: Runs a coroutine in a background task.
-        appended: Processes the store's replies. Defaults to `Scheduler.appended`.
+        appended: Processes the store's replies. Defaults to `Scheduler.on_appended`.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class AppendQueue(Generic[R]):
         self._store = store = logs.store
         self._max_runs = max_runs
         self._spawn = spawn
-        self._appended = appended or scheduler.appended
+        self._appended = appended or scheduler.on_appended
         self._in_flight = 0
         self._is_wanted = False
         self._gathering: asyncio.TimerHandle | None = None
@@ -80,7 +80,7 @@ class AppendQueue(Generic[R]):
         try:
             await cancel_children(self._logs, run.state)
         except StoreError as error:
-            self.after(self._scheduler.refused, run, error)
+            self.after(self._scheduler.drop_refused_run, run, error)
         else:
             self.after(self._scheduler.append, run)
 
@@ -111,7 +111,9 @@ class AppendQueue(Generic[R]):
         scheduler = self._scheduler
         while scheduler.appends:
             taken = scheduler.take_appends(self._max_runs)
-            scheduler.appended(taken, self._store.append_now([entry for _, entry in taken]) or ())
+            scheduler.on_appended(
+                taken, self._store.append_now([entry for _, entry in taken]) or ()
+            )
 
     async def _append(self) -> None:
         taken = self._scheduler.take_appends(self._max_runs)

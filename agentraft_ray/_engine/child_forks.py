@@ -96,7 +96,7 @@ async def fork_child(
                 origin.run_id,
                 plan.name(at),
                 child.run_id,
-                child.limited(plan, origin.cost),
+                child.apply_budget(plan, origin.cost),
                 owner.id,
                 task=task,
                 changed=set(map(plan.name, changed)),
@@ -107,5 +107,5 @@ async def fork_child(
                 discard="samples" if revision.rerun is Rerun.REDRAW else (),
                 reruns=dict.fromkeys(map(plan.name, range(plan.width)), revision.inner_rerun),
             )
-    await logs.admitted(child.run_id)  # The parent would wait forever for an incomplete copy.
+    await logs.read_admission(child.run_id)  # The parent would wait forever for an incomplete copy.
     return True

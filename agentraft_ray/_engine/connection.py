@@ -89,7 +89,7 @@ class ManagerConnection(Protocol):
     def follows(self, run_id: str) -> bool:
         """Return True if a caller of this connection is waiting for the run."""
 
-    async def changed(self, run_id: str, *, created: bool = False) -> None:
+    async def notify_changed(self, run_id: str, *, created: bool = False) -> None:
         """Notify a manager in this process that the client has changed or created a run."""
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:

@@ -23,11 +23,11 @@ _PASSED = replace(VerificationResult.ok(), approval=APPROVAL_NOT_NEEDED)
 
 
 async def may_continue(
-    logs: RunLogs, compiled: CompiledPipeline, run_id: str, held: Iterable[ExternalCommand] = ()
+    logs: RunLogs, compiled: CompiledPipeline, run_id: str, pending: Iterable[ExternalCommand] = ()
 ) -> bool:
     """Return False if a run's decisions lead to work that `compiled.only_commits` forbids.
 
-    The commands in the inbox and in `held` are applied to a copy of the run, and nothing is stored.
+    The commands in the inbox and in `pending` are applied to a copy of the run. Nothing is stored.
     """
     if not compiled.only_commits:
         return True
@@ -38,7 +38,7 @@ async def may_continue(
         state.apply(OwnerClaimed(state.token.epoch, state.token.owner, now, plan=plan), b"")
     machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
     machine.start(now)
-    for command in (*inbox, *held):
+    for command in (*inbox, *pending):
         machine.feed(typed_command(command, state, compiled), now)
     while ready := machine.take_ready():
         for work in ready.commands:

@@ -22,10 +22,10 @@ __all__ = [
     "Definition",
     "DefinitionRecorder",
     "application_modules",
-    "definition_in",
     "document_name",
     "importable_part",
     "is_ambiguous",
+    "read_definition",
     "step_modules",
     "store_definition",
 ]
@@ -64,16 +64,16 @@ def document_name(definition_id: bytes) -> str:
     return f"definition:{definition_id.hex()}"
 
 
-async def definition_in(store: RunStore, definition_id: bytes) -> Definition | None:
+async def read_definition(store: RunStore, definition_id: bytes) -> Definition | None:
     """Return a pipeline's stored definition, or None if it is missing or invalid.
 
     Raises:
         StoreError: The store cannot be read.
     """
-    return _decoded(await store.document(document_name(definition_id)))
+    return _decode_definition(await store.document(document_name(definition_id)))
 
 
-def _decoded(data: bytes | None) -> Definition | None:
+def _decode_definition(data: bytes | None) -> Definition | None:
     try:
         return None if data is None else msgspec.msgpack.decode(data, type=Definition)
     except msgspec.DecodeError:
@@ -87,8 +87,8 @@ async def store_definition(
     name = document_name(definition_id)
     if (stored := await store.document(name)) == data:
         return
-    old = _decoded(stored)
-    new = _decoded(data)
+    old = _decode_definition(stored)
+    new = _decode_definition(data)
     if old and new and old.pipeline != new.pipeline:
         await store.put_document(name + _AMBIGUOUS, b"1")
     if replaces or old is None:

@@ -67,7 +67,7 @@ class LocalPipeline(HostedPipeline):
         self.statuses = breakers.statuses
         if (names := list(compiled.rate_limits)) and current_interceptor.get() is None:
             self.on_first_success = lambda: warn_unused(
-                compiled.pipeline.name, process_permits.unused(names)
+                compiled.pipeline.name, process_permits.unused_names(names)
             )
 
 
@@ -85,10 +85,10 @@ class _Call(Job):
         self.command = command
         self.executor = executor
 
-    def answered(self, answer: AnyEvent | BaseException) -> None:
+    def on_result(self, answer: AnyEvent | BaseException) -> None:
         self.run.calls.pop(self.command.call.number, None)
         if not isinstance(answer, BaseException):
-            self.executor.answered(self.run, answer, self.command.step)
+            self.executor.on_reply(self.run, answer, self.command.step)
         elif isinstance(answer, Exception):
             self.executor.manager.interrupt(self.run, answer)
 
@@ -121,7 +121,7 @@ class LocalRecorder:
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
         return await self._manager.accounts.update(run, event, await done)
 
-    async def recorded(self, position: int) -> CallRecorded:
+    async def read_call(self, position: int) -> CallRecorded:
         """Return the call record at a log position, or None if the attempt is over."""
         return await self._run.outputs.fetch_call(position)
 
@@ -156,7 +156,7 @@ class LocalExecutor:
         self._fed = 0
         self.pool = TaskPool(self)
 
-    def answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
+    def on_reply(self, run: LocalRun, event: AnyEvent, step: int) -> None:
         """Pass a reply to the scheduler, batching replies while other steps are about to start."""
         self.manager.scheduler.feed(run, event, step)
         self._fed += 1
@@ -191,7 +191,7 @@ class LocalExecutor:
         event: AnyEvent | None = None if running is None else running.cancelled_event()
         return event
 
-    def spent(self, run: LocalRun) -> Cost:
+    def collect_open_cost(self, run: LocalRun) -> Cost:
         """End the metering of the run's steps and verifications, and return their new costs."""
         running = [call.running for call in run.calls.values() if call.running is not None]
         return sum((work.cancelled_event().cost for work in running), FREE)
@@ -218,10 +218,10 @@ class LocalExecutor:
         Cancelled work is reported too, so that its cost is charged.
         """
         if call.is_settled:
-            self.answered(call.run, done, call.command.step)
+            self.on_reply(call.run, done, call.command.step)
         return done
 
-    def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
+    def convert_error(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
         """Convert a job's exception to an event."""
         command = call.command
         running = call.running
@@ -230,7 +230,7 @@ class LocalExecutor:
         if isinstance(running, RunningVerdict):
             fault = VerificationResult.fault("the verifier was cancelled", cost=running.bill())
             return VerdictReturned(command.call, fault)
-        event: StepRaised = running.raised(error)
+        event: StepRaised = running.error_event(error)
         return event
 
     def name(self, call: _Call) -> str:
@@ -254,7 +254,7 @@ class LocalExecutor:
         """Stop a step that has timed out or is suspended, and report that to its run."""
         if not call.is_settled:
             self._stop(call)
-            call.settle(running.ended())
+            call.settle(running.interruption_event())
 
     async def _step(self, call: _Call, command: RunStep) -> AnyEvent:
         run = call.run
@@ -270,7 +270,7 @@ class LocalExecutor:
         )
         work: Awaitable[StepReturned | StepRaised] = running.run()
         if run.trace is not None:
-            run.trace.dispatched(command)
+            run.trace.start_attempt_span(command)
             work = run.trace.within(command, work)
         event = await work
         if run.hosted.counter is not None:
@@ -283,9 +283,9 @@ class LocalExecutor:
         running = call.running = RunningVerdict(command.call, command.allowance, permit)
         work = judge(run.hosted, run.outputs, command, running.spending, run.hosted.runner.permits)
         if run.trace is not None:
-            run.trace.asked(command)
+            run.trace.start_verdict_span(command)
             work = run.trace.within(command, work)
-        event = running.returned(await work)
+        event = running.verdict_event(await work)
         if run.hosted.counter is not None:
             run.hosted.counter.took(command.step, event.seconds)
         return event

@@ -18,11 +18,15 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.prices import pipeline_prices
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._util.verdicts import merged
+from agentraft_ray._util.verdicts import merge_verdicts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.step_runner import is_cancellation_or_exit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
-from agentraft_ray.checkpoint._log.sanitize import described, plain_text, type_mismatch_verdict
+from agentraft_ray.checkpoint._log.sanitize import (
+    describe_for_log,
+    plain_text,
+    type_mismatch_verdict,
+)
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import ErrorBound, Step
@@ -39,9 +43,9 @@ from agentraft_ray.verifier._base import (
     Spending,
     Verifier,
     VerifyInput,
-    attributed,
-    billed,
+    attribute_verdict,
     fault,
+    with_spent_cost,
 )
 from agentraft_ray.verifier._combined import checks_of, members_with
 from agentraft_ray.verifier.composite import ask_all
@@ -88,13 +92,13 @@ async def verify_output(
     step: int,
     request: Callable[[], VerifyInput],
     previous: str,
-    checked: Callable[[object], VerificationResult],
+    validate: Callable[[object], VerificationResult],
     *,
     limits: LimitScope | None,
     only: Members | None = None,
     standing: tuple[str, ...] | None = None,
 ) -> VerificationResult | None:
-    """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
+    """Verify an output with the pipeline's and the step's verifiers, and apply `validate`.
 
     Any exception other than a cancellation becomes a fault. The verdict includes the result of
     the step's `needs_approval` function.
@@ -114,12 +118,12 @@ async def verify_output(
         try:
             verify_input = request()  # Decoding the output runs the user's types, which may raise.
         except OutputMismatch as error:
-            return checked(type_mismatch_verdict(error))
+            return validate(type_mismatch_verdict(error))
         spending = verify_input.spending
         result: object
         if only is not None:
-            found = await _findings_of(verifier, only, verify_input)
-            return found and checked(found)
+            found = await _collect_findings(verifier, only, verify_input)
+            return found and validate(found)
         if not previous:
             result = await verifier.verify(verify_input)
         elif (result := await verifier.second_opinion(verify_input, previous)) is None:
@@ -127,21 +131,21 @@ async def verify_output(
     except BaseException as error:
         if is_cancellation_or_exit(error):
             raise
-        verdict = checked(fault(error, described(error), verifier.name, spending))
-        return attributed(verdict, verifier)
+        verdict = validate(fault(error, describe_for_log(error), verifier.name, spending))
+        return attribute_verdict(verdict, verifier)
     finally:
         # An abandoned coroutine is closed in another context, where the reset fails.
         with suppress(ValueError):
             pipeline_prices.reset(priced)
             current_limits.reset(limited)
             current_meter.reset(metered)
-    verdict = checked(result)
-    verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
-    verdict = attributed(verdict, verifier)
+    verdict = validate(result)
+    verdict = verdict if verdict.cost is not FREE else with_spent_cost(verdict, spending)
+    verdict = attribute_verdict(verdict, verifier)
     return await with_approval(verdict, verify_input.step, lambda: request().output)
 
 
-async def _findings_of(
+async def _collect_findings(
     verifier: Verifier, only: Members, request: VerifyInput
 ) -> VerificationResult | None:
     members = (
@@ -150,7 +154,7 @@ async def _findings_of(
         else members_with(only, verifier)
     )
     verdicts = await ask_all(list(members), request, is_concurrent=True)
-    return merged(list(verdicts.values())) if verdicts else None
+    return merge_verdicts(list(verdicts.values())) if verdicts else None
 
 
 class RunningVerdict:
@@ -187,7 +191,7 @@ class RunningVerdict:
             self.call, VerificationResult.fault("the verification was cancelled", cost=self.bill())
         )
 
-    def returned(self, result: VerificationResult | None) -> VerdictReturned:
+    def verdict_event(self, result: VerificationResult | None) -> VerdictReturned:
         """Return the event for a verdict, without the cost if `bill` has already reported it."""
         if self._billed is None:
             return VerdictReturned(self.call, result, self.seconds)
@@ -219,7 +223,7 @@ async def judge(
         return VerifyInput(
             task=task_copy(outputs.state.task),
             step=hosted.compiled.pipeline.steps[step],
-            output=outputs.judged(step, data),
+            output=outputs.decode_for_verifier(step, data),
             history=History(outputs, step, near),
             attempt=command.attempt,
             deadline_s=command.timeout_s,
@@ -234,7 +238,7 @@ async def judge(
         step,
         request,
         command.previous,
-        hosted.checked,
+        hosted.validate_verdict,
         limits=limits,
         only=command.only,
         standing=command.standing if command.is_stored else None,

@@ -47,7 +47,7 @@ def _all_samples(run_id: str, records: list[Record]) -> list[SampleKept]:
         state.apply(record, b"")
     for step in state.progress:
         state.keep_samples(step)
-    return [kept for seats in state.kept_samples.values() for kept in seats.values()]
+    return [kept for samples in state.kept_samples.values() for kept in samples.values()]
 
 
 def _copied_call(record: Record, step: int) -> CallRecorded:

@@ -61,7 +61,7 @@ class RunReport(NamedTuple):
 class Follower(Protocol):
     """A caller that is notified about a run.
 
-    The methods must not block or raise. `finished` or `failed` is the last call.
+    The methods must not block or raise. `on_finished` or `on_failed` is the last call.
     """
 
     @property
@@ -76,7 +76,7 @@ class Follower(Protocol):
     def suspends_run(self) -> bool:
         """True if a run that this follower releases waits for `resume`, and is never adopted."""
 
-    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+    def on_attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         """Start receiving events from log position `index`. Earlier events are in the log.
 
         `admitted` is the run's state if it was just created.
@@ -91,10 +91,10 @@ class Follower(Protocol):
         Return True to keep receiving notifications about the run.
         """
 
-    def finished(self, report: RunReport) -> None:
+    def on_finished(self, report: RunReport) -> None:
         """Handle a run whose end has been recorded."""
 
-    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+    def on_failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
         """Handle an error that stops the manager from continuing the run, which can be resumed."""
 
 
@@ -143,7 +143,7 @@ class PendingRun(Generic[P]):
             whatever it waits for.
         is_released: Whether the last caller that followed the run has stopped following it.
         is_suspended: Whether the `Follower.suspends_run` of that caller is set.
-        was_held: Whether the run was active or unloaded in this manager until now.
+        was_registered: Whether the run was active or unloaded in this manager until now.
         is_stale: Whether the run has changed during the current attempt to take ownership.
         watch: The wait for a change in the store, while the run cannot be claimed.
     """
@@ -158,7 +158,7 @@ class PendingRun(Generic[P]):
     is_released: bool = False
     is_suspended: bool = False
     is_adoption: bool = False
-    was_held: bool = False
+    was_registered: bool = False
     is_stale: bool = False
     has_warned: bool = False
     watch: asyncio.Future[None] | None = None

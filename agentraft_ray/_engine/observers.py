@@ -40,10 +40,10 @@ __all__ = [
     "EventSink",
     "Mirror",
     "announcements_of",
+    "describe_resume",
     "events_after",
-    "location_of",
     "logged_events",
-    "resumed",
+    "parse_event_id",
     "rewound_before",
 ]
 
@@ -105,7 +105,7 @@ class EventSequencer:
         self._reader: asyncio.Task[None] | None = None
         self._is_attached = False
 
-    def attached(self, index: int, admitted: RunState | None = None) -> None:
+    def on_attached(self, index: int, admitted: RunState | None = None) -> None:
         """Start accepting live events from log position `index`.
 
         `admitted` is the state of a new run, whose log need not be read.
@@ -119,7 +119,7 @@ class EventSequencer:
             self._reader = asyncio.get_running_loop().create_task(self._drain_backlog())
 
     def event(self, announce: Announce) -> None:
-        """Send a live event. Events before `attached` are ignored and later read from the log."""
+        """Send a live event. Events before `on_attached` are later read from the log instead."""
         if self._reader is not None:
             self._backlog.append(announce)
         elif self._is_attached:
@@ -175,7 +175,9 @@ class EventSequencer:
                 ):
                     start = (
                         state.index - 1,
-                        Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at),
+                        Announce(
+                            "run_start", -1, 0, detail=describe_resume(state), at=state.admitted_at
+                        ),
                     )
                 elif type(record) is RunFinished:
                     start = None
@@ -204,11 +206,11 @@ def announcements_of(state: RunState, record: Record) -> list[Announce]:
     """
     announced = announcements(state, record, state.index - 1)
     if announced and isinstance(record, OwnerClaimed):
-        return [msgspec.structs.replace(announced[0], detail=resumed(state))]
+        return [msgspec.structs.replace(announced[0], detail=describe_resume(state))]
     return announced
 
 
-def resumed(state: RunState) -> str:
+def describe_resume(state: RunState) -> str:
     """Describe the checkpoint from which a run resumes."""
     return f"resumed from checkpoint {state.committed} of {state.plan.size}"
 
@@ -237,7 +239,7 @@ def _report(error: BaseException, event: Event) -> None:
     )
 
 
-def location_of(run_id: str, event_id: str | None) -> tuple[int, int]:
+def parse_event_id(run_id: str, event_id: str | None) -> tuple[int, int]:
     """Parse an event id into (log position, ordinal), or return (-1, -1) for None.
 
     Raises:
@@ -274,7 +276,7 @@ async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncI
         InvalidConfig: `after` is not an event id of this run.
         LogRewound: The log no longer contains that event.
     """
-    location = location_of(run_id, after)
+    location = parse_event_id(run_id, after)
     index = 0
     async for state, record in logs.replay(run_id):
         index = state.index
@@ -286,7 +288,7 @@ async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncI
 
 def rewound_before(run_id: str, after: str | None, index: int) -> LogRewound:
     """Return the error for an event whose record is no longer in the log."""
-    position = location_of(run_id, after)[0]
+    position = parse_event_id(run_id, after)[0]
     return LogRewound(
         f"run {run_id}: event {after} derives from record {position}, but the log has only "
         f"{index} records. The store has lost records.",

@@ -20,7 +20,7 @@ __all__ = ["ProcessGuard"]
 _MIN_RETRY_S = 0.01
 
 
-class _HeldPermit(NamedTuple):
+class _GrantedPermit(NamedTuple):
     breakers: Breakers
     permit: object
 
@@ -39,25 +39,25 @@ class ProcessGuard:
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """Return a permit to call the endpoint, or the seconds to wait before retrying."""
-        breakers = self._of(limits)
+        breakers = self._get_or_create_breakers(limits)
         number = next(self._numbers)
         call = Call(self._token, number)
         command = AcquirePermit(call, endpoint, f"{self._token.owner}/{number}")
         answer = breakers.acquire(command, "", self._clock()) or await self._reply(breakers, call)
         if isinstance(answer, PermitGranted):
-            return _HeldPermit(breakers, answer.permit)
+            return _GrantedPermit(breakers, answer.permit)
         return max(_MIN_RETRY_S, answer.retry_at - self._clock())
 
-    def leave(self, held: object, outcome: Outcome) -> None:
+    def leave(self, permit: object, outcome: Outcome) -> None:
         """Report the outcome of a call made under a permit from `enter`."""
-        assert isinstance(held, _HeldPermit)
-        held.breakers.settle(held.permit, outcome, self._clock())
+        assert isinstance(permit, _GrantedPermit)
+        permit.breakers.settle(permit.permit, outcome, self._clock())
 
     def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """Open the endpoint's breaker for `for_s` seconds."""
-        self._of(limits).open_for(endpoint, for_s)
+        self._get_or_create_breakers(limits).open_for(endpoint, for_s)
 
-    def _of(self, limits: ProviderLimits) -> Breakers:
+    def _get_or_create_breakers(self, limits: ProviderLimits) -> Breakers:
         policy = provider_policy(limits)
         # If two threads create the breakers concurrently, both use the same object.
         return self._breakers.get(policy) or self._breakers.setdefault(policy, self._create(policy))

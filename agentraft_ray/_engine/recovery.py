@@ -64,10 +64,10 @@ class Recovery:
         self._owner = owner
         self.known = known
 
-    def lost(self, run_id: str, meta: RunMeta) -> str:
+    def describe_lost_records(self, run_id: str, meta: RunMeta) -> str:
         """Describe the records that a log has lost since this process last read it, if any."""
         known = self.known.get(run_id)
-        return "" if known is None else known.lost(meta)
+        return "" if known is None else known.describe_lost_records(meta)
 
     def forget_earlier_run(self, run_id: str, admitted_at: float) -> None:
         """Forget a log that belongs to another run with the same id."""
@@ -141,7 +141,7 @@ class Recovery:
                 and made.run != run_id
                 and made.kind not in ("lost", "discarded")
             ):
-                decision = replace(made, output=machine.stored(made.output))
+                decision = replace(made, output=machine.store_payload(made.output))
                 machine.persist(DecisionDeferred(made.step, decision, time.time()))
         if (ready := machine.take_ready()) is not None:
             answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))

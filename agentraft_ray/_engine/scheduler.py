@@ -56,7 +56,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     StepCommitted,
     Wait,
-    abbreviated,
+    abbreviate,
     describe_waits,
 )
 from agentraft_ray._protocol.state import RunState
@@ -70,7 +70,7 @@ from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
 from agentraft_ray.checkpoint._log.run_log import append_entry
-from agentraft_ray.checkpoint._log.sanitize import described, summary, type_mismatch_verdict
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import (
     AnswerKind,
@@ -83,7 +83,7 @@ from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._base import Spending, VerifyInput, attributed, fault
+from agentraft_ray.verifier._base import Spending, VerifyInput, attribute_verdict, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
 
@@ -170,7 +170,7 @@ class ActiveRun:
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
 
-    def appended(self, answer: AppendAnswer) -> tuple[Sequence[AnyCommand], int]:
+    def on_appended(self, answer: AppendAnswer) -> tuple[Sequence[AnyCommand], int]:
         """Process the store's confirmation of a write.
 
         Return the commands that may now run, and the number of steps that the write committed.
@@ -183,7 +183,7 @@ class ActiveRun:
         counter = self.hosted.counter
         commits = 0
         if counter is not None:
-            counter.spent(self.counted, ready.cost)
+            counter.count_cost(self.counted, ready.cost)
             self.counted = ready.cost
         for record in ready.decided:
             if counter is not None:
@@ -209,7 +209,7 @@ class ActiveRun:
                 self.commits.note(record)
             position += 1
         if self.trace is not None:
-            self.trace.appended(ready.decided)
+            self.trace.on_appended(ready.decided)
         return ready.commands, commits
 
     def find_effect(self, call: Call, request: FindEffect) -> EffectStatus | None:
@@ -218,7 +218,7 @@ class ActiveRun:
             return None
         return self.machine.find_effect(call, request, self.acknowledged.index)
 
-    def call_acknowledged(self, answer: CallAcknowledged) -> None:
+    def on_call_acknowledged(self, answer: CallAcknowledged) -> None:
         """Resume the step that is waiting for its journal events to be stored."""
         done = None if self.recording is None else self.recording.pop(answer.number, None)
         if done is not None and not done.done():
@@ -254,7 +254,7 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
             logging.WARNING if is_trouble else logging.INFO,
             "run %s is waiting for %s",
             run_id,
-            describe_waits(abbreviated(wait.summary) for wait in record.waits),
+            describe_waits(abbreviate(wait.summary) for wait in record.waits),
             extra=about,
         )
     elif record.outcome == "failed" and record.error is not None:
@@ -275,7 +275,7 @@ R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
 class Executor(Protocol[R_contra]):
     """The interface for running steps and verifiers.
 
-    An executor reports each result as a protocol event, through `Scheduler.answered`.
+    An executor reports each result as a protocol event, through `Scheduler.on_reply`.
     """
 
     def run_step(self, run: R_contra, command: RunStep) -> None:
@@ -287,7 +287,7 @@ class Executor(Protocol[R_contra]):
     def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
         """Stop a call, and return the event that reports its cost if that is already known."""
 
-    def spent(self, run: R_contra) -> Cost:
+    def collect_open_cost(self, run: R_contra) -> Cost:
         """Return the unreported cost of the run's open calls, which are about to be cancelled."""
 
 
@@ -307,7 +307,7 @@ class SchedulerHost(Protocol[R_contra]):
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
     def on_store_work(self, run: R_contra, command: StoreWork) -> None:
-        """Execute a command that needs the store, and pass its reply to `Scheduler.answered`."""
+        """Execute a command that needs the store, and pass its reply to `Scheduler.on_reply`."""
 
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -364,7 +364,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         try:
             output = known.output_type.decode(data, is_new=True)
         except OutputMismatch as error:
-            return hosted.checked(type_mismatch_verdict(error))
+            return hosted.validate_verdict(type_mismatch_verdict(error))
         history = History(run.outputs, step, {})
         request = VerifyInput(
             run.task,
@@ -380,8 +380,10 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
     except _TraceNeeded:
         return None
     except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
-        verdict = fault(error, described(error), verifier.name, Spending())
-    return None if verdict is None else attributed(hosted.checked(verdict), verifier)
+        verdict = fault(error, describe_for_log(error), verifier.name, Spending())
+    return (
+        None if verdict is None else attribute_verdict(hosted.validate_verdict(verdict), verifier)
+    )
 
 
 # A larger output costs the scheduler more to verify than to pass to the executor.
@@ -427,7 +429,7 @@ class Scheduler(Generic[R]):
     def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
         """Add a run that this process has taken ownership of, and continue it."""
         self.runs[run.run_id] = run
-        run.machine.unreported = partial(self.executor.spent, run)
+        run.machine.unreported = partial(self.executor.collect_open_cost, run)
         now = self.clock()
         try:
             if self.is_draining:
@@ -502,7 +504,7 @@ class Scheduler(Generic[R]):
 
     # --- inputs ---
 
-    def answered(self, run: R, event: AnyEvent, step: int) -> None:
+    def on_reply(self, run: R, event: AnyEvent, step: int) -> None:
         """Pass one reply from the executor to its run, and advance the runs immediately."""
         self.feed(run, event, step)
         self.advance()
@@ -523,7 +525,7 @@ class Scheduler(Generic[R]):
             if type(event) is StepReturned:
                 known.has_returned = True
             elif type(event) is VerdictReturned:
-                event = _noted(run, step, event)
+                event = _record_verdict(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
                 event = msgspec.structs.replace(
                     event, outage=msgspec.structs.replace(event.outage, has_answered=True)
@@ -567,7 +569,7 @@ class Scheduler(Generic[R]):
                 run.recording = {}
             run.recording[number] = done
             event = msgspec.structs.replace(event, number=number)
-        self.answered(run, event, -1)
+        self.on_reply(run, event, -1)
 
     def deny(self, run: R, call: Call, exhausted: tuple[str, float]) -> None:
         """Fail a run whose next step the budget of its batch does not allow."""
@@ -576,7 +578,7 @@ class Scheduler(Generic[R]):
             run.machine.deny(call, exhausted, self.clock())
         self._go(run)
 
-    def permitted(self, event: PermitGranted | PermitDenied) -> None:
+    def on_permit_reply(self, event: PermitGranted | PermitDenied) -> None:
         """Handle a remote breaker's reply to a request for a permit."""
         run = self._asked.pop(id(event.call), (None, None))[1]
         if run is not None:
@@ -600,7 +602,7 @@ class Scheduler(Generic[R]):
             if run.ready is not None
         ]
 
-    def appended(
+    def on_appended(
         self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[AppendAnswer | StoreError]
     ) -> None:
         """Process the store's replies to a batch of appends. A failure affects only its own run."""
@@ -609,17 +611,17 @@ class Scheduler(Generic[R]):
             if run.is_gone:
                 continue
             if not isinstance(answer, AppendAnswer) or answer.kind is not AnswerKind.APPENDED:
-                self.refused(run, answer)
+                self.drop_refused_run(run, answer)
                 continue
             try:
-                commands, commits = run.appended(answer)
+                commands, commits = run.on_appended(answer)
                 self.commits += commits
                 self._act(run, commands, now)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                 self._drop_broken(run, error)
         self.advance()
 
-    def refused(self, run: R, answer: AppendAnswer | StoreError) -> None:
+    def drop_refused_run(self, run: R, answer: AppendAnswer | StoreError) -> None:
         """Drop a run whose append the store has rejected."""
         if not run.is_gone:
             self.drop(run)
@@ -635,7 +637,7 @@ class Scheduler(Generic[R]):
             run = self.runs.get(run_id)
             if run is not None and run.wake_at == due:
                 run.wake_at = None
-                self.answered(run, Tick(), -1)
+                self.on_reply(run, Tick(), -1)
 
     def prune_timers(self) -> None:
         """Remove the timers of runs that have left, if they are the majority."""
@@ -777,7 +779,7 @@ class Scheduler(Generic[R]):
             elif kind is Announce:
                 self.host.on_event(run, command)  # type: ignore[arg-type]
             elif kind is CallAcknowledged:
-                run.call_acknowledged(command)  # type: ignore[arg-type]
+                run.on_call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, now)  # type: ignore[arg-type]
             elif kind in (CountFields, ComputeKeys, ReadCommit, StopChildren):
@@ -814,9 +816,9 @@ class Scheduler(Generic[R]):
             verify(run, command)
             return
         if run.trace is not None:
-            run.trace.asked(command)
+            run.trace.start_verdict_span(command)
         self._events.append(
-            (run, _noted(run, command.step, VerdictReturned(command.call, verdict)))
+            (run, _record_verdict(run, command.step, VerdictReturned(command.call, verdict)))
         )
 
 
@@ -855,7 +857,7 @@ def _shows_effect(event: StepCalled) -> bool:
     )
 
 
-def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
+def _record_verdict(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
     """Record a verdict in traces and metrics, and return its event.
 
     If the verifier is unavailable, the event also reports whether it has ever worked in this
@@ -864,11 +866,11 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
     hosted = run.hosted
     result = event.result
     if run.trace is not None:
-        run.trace.judged(event)
+        run.trace.end_verdict_span(event)
     if result is None:
         return event
     if hosted.counter is not None:
-        hosted.counter.judged(step, result)
+        hosted.counter.count_verdict(step, result)
     known = hosted.block[step % hosted.width]
     if not known.has_verdict:
         known.has_verdict = result.kind is not VerdictKind.FAULT

@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
 
-__all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
+__all__ = ["OnWaiting", "RunWait", "RunWindow", "find_undecided_runs", "refusal_result"]
 
 _DEFAULT_CONCURRENCY = 1_000
 # The most runs that may wait for a human before their results are returned early.
@@ -102,7 +102,7 @@ class RunWindow:
                     await self._wait_for_change(is_exhausted=starter.done())
                     continue
                 may_start.set()
-                if (result := self._returned(self._ended.popleft())) is not None:
+                if (result := self._unwrap_result(self._ended.popleft())) is not None:
                     yield result
                 elif starter.done():
                     starter.result()
@@ -130,7 +130,7 @@ class RunWindow:
         except TimeoutError:  # an async source may not have another item for a long time
             self._check_if_due(is_idle=not self._ended and self._has_capacity())
 
-    def _returned(self, ended: RunResult | BaseException | None) -> RunResult | None:
+    def _unwrap_result(self, ended: RunResult | BaseException | None) -> RunResult | None:
         if isinstance(ended, BaseException):
             raise ended
         self._unreturned -= ended is not None
@@ -151,13 +151,13 @@ class RunWindow:
     def _start(self, item: Task) -> None:
         task = asyncio.create_task(self._run(item))
         self._tasks[task] = item
-        task.add_done_callback(self._task_done)
+        task.add_done_callback(self._on_task_done)
 
     async def _run(self, item: Task) -> RunResult:
         try:
             return await self._follow(item, partial(self._note_wait, asyncio.current_task()))
         except AgentRaftError as error:
-            return refused(str(item.id), error)
+            return refusal_result(str(item.id), error)
 
     def _note_wait(self, task: asyncio.Task[RunResult] | None, wait: RunWait) -> None:
         if task is None or task not in self._tasks:
@@ -168,12 +168,12 @@ class RunWindow:
             self._waiting[task] = wait.stop
         self._put(None)
 
-    def _task_done(self, task: asyncio.Task[RunResult]) -> None:
+    def _on_task_done(self, task: asyncio.Task[RunResult]) -> None:
         item = self._tasks.pop(task)
         self._waiting.pop(task, None)
         if task.cancelled():
             self._put(
-                refused(
+                refusal_result(
                     str(item.id),
                     StoreUnavailable(
                         "the cluster was closed before the run had finished. Map the same tasks "
@@ -220,7 +220,7 @@ class RunWindow:
         return tasks
 
 
-def refused(run_id: str, error: AgentRaftError) -> RunResult:
+def refusal_result(run_id: str, error: AgentRaftError) -> RunResult:
     """Return the result for a run that could not start or resume.
 
     Its status is "waiting" if the store is unavailable, and "failed" otherwise.
@@ -233,7 +233,7 @@ def refused(run_id: str, error: AgentRaftError) -> RunResult:
     )
 
 
-async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
+async def find_undecided_runs(store: RunStore, run_ids: Sequence[str]) -> set[str]:
     """Return the ids of the given waiting runs that still wait and have no pending command."""
     inboxes = await store.inboxes(run_ids)
     silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]

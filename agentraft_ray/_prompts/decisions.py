@@ -15,8 +15,8 @@ from agentraft_ray._providers.decisions import (
     DecisionClient,
     DecisionQuestion,
     ModelDecision,
+    add_advice,
     class_question,
-    explained,
     warn_about_alias,
 )
 from agentraft_ray._util.outages import KnownOutage, Outage
@@ -119,7 +119,7 @@ class DecisionModel:
             fault = fault_of(error, config.endpoint)
             if fault.kind in (FaultKind.TOO_LONG, FaultKind.FILTERED):
                 return {"": f"it cannot read this row: {fault.message}"}
-            if (advised := explained(fault)) is fault:
+            if (advised := add_advice(fault)) is fault:
                 if is_last or fault.kind is not FaultKind.BAD_REQUEST:
                     raise
                 return {"": self._rejection(fault)}

@@ -57,7 +57,7 @@ class SelfHostedModels:
         for entry in self._entries:
             check_entry("engine", entry, models)
 
-    def routed(self, config: ProviderConfig, max_tokens: int | None) -> ProviderConfig:
+    def route_requests(self, config: ProviderConfig, max_tokens: int | None) -> ProviderConfig:
         """Return the settings of a self-hosted model's requests, with their client."""
         from agentraft_ray._serving.vllm.chat import EngineChat  # noqa: PLC0415 - slow import
 

@@ -26,12 +26,12 @@ from agentraft_ray.pipeline import StepContext
 
 __all__ = [
     "Prompt",
-    "labelled",
+    "format_input",
+    "label_files",
     "prompt_of",
     "prompt_parts",
     "with_decoded_media",
     "with_loaded_files",
-    "written",
 ]
 
 Prompt = Callable[[StepContext], Any]
@@ -52,10 +52,10 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
         NonRetryableError: A value is an array of pixels.
     """
     text, files = _render(ctx)
-    return [text, *labelled(files)]
+    return [text, *label_files(files)]
 
 
-def labelled(files: dict[str, File]) -> list[str | File]:
+def label_files(files: dict[str, File]) -> list[str | File]:
     """Return each file after a label with the name by which a prompt refers to it."""
     return [part for name, file in files.items() for part in (f"File {name}:", file)]
 
@@ -130,7 +130,7 @@ def prompt_of(ctx: StepContext) -> str:
         if not is_text(file):
             raise _not_text(repr(name), file)
     text = "\n".join(
-        [text, *(it if isinstance(it, str) else read_text(it) for it in labelled(files))]
+        [text, *(it if isinstance(it, str) else read_text(it) for it in label_files(files))]
     )
     parts = with_decoded_media([text], ctx)
     for part in parts:
@@ -150,11 +150,11 @@ def _render(ctx: StepContext) -> tuple[str, dict[str, File]]:
     files: dict[str, File] = {}
     lines = [ctx.task.goal]
     for name, value in (*ctx.task.inputs.items(), *ctx.outputs.items()):
-        lines.append(f"{name}: {written(value, str(name), files)}")
+        lines.append(f"{name}: {format_input(value, str(name), files)}")
     return "\n".join(lines), files
 
 
-def written(value: Any, name: str, files: dict[str, File]) -> str:
+def format_input(value: Any, name: str, files: dict[str, File]) -> str:
     """Return a value as text or JSON that refers to its files, which are added to `files`."""
     data = json_value(_extract_files(value, name, files))
     return data if isinstance(data, str) else json.dumps(data, ensure_ascii=False)

@@ -85,7 +85,9 @@ class StepModels:
             reply=self.form.request,
             options_json=self.options.json_of(str(model)),
         )
-        return self.self_hosted.routed(config, self.max_tokens) if provider == VLLM else config
+        return (
+            self.self_hosted.route_requests(config, self.max_tokens) if provider == VLLM else config
+        )
 
     def _class_model(self, name: str) -> ClassModel:
         classes = self.form.classes(name)
@@ -128,8 +130,8 @@ class StepModels:
 
     def settings(self) -> dict[str, object]:
         """Return the settings that belong to the step's version."""
-        options = _simplified(self.options.versioned, self.named)
-        servers = _simplified(self.servers.addresses(), self.named)
+        options = _simplify_by_model(self.options.versioned, self.named)
+        servers = _simplify_by_model(self.servers.addresses(), self.named)
         return self._settings(self.default, options, servers)
 
     def pilot_settings(self, default: str | None) -> dict[str, object]:
@@ -157,7 +159,7 @@ def _is_trained(model: str | None) -> bool:
     return str(model).startswith(f"{TRAINED}:")
 
 
-def _simplified(entries: Mapping[str, Any], models: Sequence[str]) -> Mapping[str, Any]:
+def _simplify_by_model(entries: Mapping[str, Any], models: Sequence[str]) -> Mapping[str, Any]:
     """Return an argument by model as a single value, if its only entry applies to all models."""
     if len(entries) != 1 or not models:
         return entries
@@ -175,7 +177,7 @@ def _without_first_stages(entries: Mapping[str, Any], others: Sequence[str]) -> 
     kept = {name: value for name, value in entries.items() if not may_abstain(f"{name}:")}
     if not others and len(kept) == 1 < len(entries):
         return {"": next(iter(kept.values()))}
-    return _simplified(kept, others)
+    return _simplify_by_model(kept, others)
 
 
 @contextmanager

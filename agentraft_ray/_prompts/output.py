@@ -13,8 +13,8 @@ from agentraft_ray._prompts.schemas import (
     WRAPPER,
     RequestSchema,
     annotation_of,
+    build_schema,
     misnamed_keys,
-    schema_of,
 )
 from agentraft_ray._providers.base import ReplyFormat
 from agentraft_ray._providers.responses.reasoning import (
@@ -23,8 +23,8 @@ from agentraft_ray._providers.responses.reasoning import (
     without_reasoning,
 )
 from agentraft_ray._values.classes import list_schema_classes
-from agentraft_ray._values.content import data_of
-from agentraft_ray._values.quoting import quoted
+from agentraft_ray._values.content import parse_json
+from agentraft_ray._values.quoting import quote_value
 from agentraft_ray._values.shapes import shape_of_schema
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.verifier.schema import SchemaVerifier
@@ -46,7 +46,7 @@ class OutputFormat:
 
     def __init__(self, output: Any) -> None:
         self._verifier = SchemaVerifier(output) if isinstance(output, Mapping) else None
-        schema = self._verifier.schema if self._verifier else schema_of(output)
+        schema = self._verifier.schema if self._verifier else build_schema(output)
         full, plain = (RequestSchema(schema, has_formats=has) for has in (True, False))
         self._schema = full.schema
         self._is_wrapped = full.is_wrapped
@@ -80,7 +80,7 @@ class OutputFormat:
 
     def parse(self, reply: str, prompt: str, row: Sequence[str] = ()) -> Any:
         """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
-        answer = _json_in(reply) if self.instructions and may_have_reasoning(reply) else None
+        answer = _extract_json(reply) if self.instructions and may_have_reasoning(reply) else None
         answer = answer or without_reasoning(
             reply, prompt, row=row, is_text=not self.instructions, has_answer=_JSON_START.match
         )
@@ -91,7 +91,7 @@ class OutputFormat:
         if answer != reply:
             reply = answer.lstrip()
         try:
-            data = data_of(reply, keeps_digits=self._verifier is None)
+            data = parse_json(reply, keeps_digits=self._verifier is None)
         except ValueError as error:
             message = f"The reply is not valid JSON ({error}). Reply only with JSON."
             raise OutputRejected(message, output=reply) from None
@@ -109,7 +109,9 @@ class OutputFormat:
                 error_type=verdict.error_type,
             )
         if keys := misnamed_keys({WRAPPER: data} if self._is_wrapped else data, self._schema):
-            message = f"The reply has the unknown key {quoted(keys[0])}. Use the schema's keys."
+            message = (
+                f"The reply has the unknown key {quote_value(keys[0])}. Use the schema's keys."
+            )
             raise OutputRejected(message, output=data)
         return data
 
@@ -120,11 +122,11 @@ def _trim(text: str) -> str:
     return _BLANK_LINES.sub("", text) if "\n" in line else line
 
 
-def _json_in(reply: str) -> str | None:
+def _extract_json(reply: str) -> str | None:
     """Return the JSON that ends a reply, even if it or the reasoning quotes a closing tag."""
     for text in possible_answers(reply):
         with contextlib.suppress(ValueError):
-            data_of(text)
+            parse_json(text)
             return text
         if _JSON_START.match(text):  # Any later JSON may be a quotation from the row.
             break

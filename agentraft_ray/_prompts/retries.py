@@ -105,17 +105,17 @@ def _list_requests(records: Sequence[CallRecorded]) -> list[RejectedRequest]:
         details = record.details
         if details is None or details.kind != "model":
             continue
-        arguments = _decoded(details.arguments) or {}
+        arguments = _decode_payload(details.arguments) or {}
         system = arguments.get("system")
         prompt = arguments.get("prompt")
-        reply = _decoded(record.output)
+        reply = _decode_payload(record.output)
         if isinstance(system, str) and isinstance(prompt, str):
             is_text = record.error is None and isinstance(reply, str)
             requests.append(RejectedRequest(system, prompt, reply if is_text else None))
     return requests
 
 
-def _decoded(payload: Any) -> Any:
+def _decode_payload(payload: Any) -> Any:
     return None if payload is None else decode_output(payload.data)
 
 
@@ -132,7 +132,7 @@ class Resampling:
     samples: int = 1
     choose: Callable[[Sequence[str]], str] | None = None
 
-    def applied_to(self, config: ProviderConfig) -> ProviderConfig:
+    def apply_to(self, config: ProviderConfig) -> ProviderConfig:
         """Return the settings of the retry's request."""
         options = json.loads(config.options_json)
         for fields in _sampling_fields(options):

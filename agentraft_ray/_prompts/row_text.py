@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agentraft_ray._prompts.escapes import may_have_escapes
-from agentraft_ray._providers.attachments import unpacked
+from agentraft_ray._providers.attachments import unpack_file
 from agentraft_ray._providers.responses.reasoning import may_have_reasoning
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.file import File
@@ -24,7 +24,7 @@ async def row_texts(parts: Iterable[str | File], *templates: object) -> list[str
     texts = []
     for part in parts:
         if isinstance(part, File):
-            contents = await runtime_threads.run(unpacked, part)
+            contents = await runtime_threads.run(unpack_file, part)
             texts += [content for content in contents if isinstance(content, str)]
         elif not any(isinstance(template, str) and part in template for template in templates):
             texts.append(part)

@@ -14,7 +14,7 @@ import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
 from agentraft_ray._values.enum_names import describe_members
-from agentraft_ray._values.json_schema import Schema, resolved
+from agentraft_ray._values.json_schema import Schema, resolve_reference
 from agentraft_ray.errors import InvalidConfig
 
 WRAPPER = "value"  # Structured output needs an object at the top.
@@ -60,7 +60,7 @@ class _SchemaForModels(GenerateJsonSchema):
         return {"type": "string", "format": "partial-time"}
 
 
-def schema_of(output: Any) -> Schema:
+def build_schema(output: Any) -> Schema:
     """Return the JSON Schema of a type, or raise InvalidConfig."""
     if output is None:
         raise InvalidConfig("output must be a data type or a JSON Schema, got None. Text is str.")
@@ -68,14 +68,14 @@ def schema_of(output: Any) -> Schema:
         return pydantic.TypeAdapter(output).json_schema(schema_generator=_SchemaForModels)
     except pydantic.PydanticUserError:  # pydantic supports neither Structs nor attrs classes.
         try:
-            return _msgspec_schema_of(output)
+            return _build_msgspec_schema(output)
         except (TypeError, NameError) as error:
             raise InvalidConfig(
                 f"output must be a data type or a JSON Schema, got {output!r:.100}: {error}"
             ) from None
 
 
-def _msgspec_schema_of(output: Any) -> Schema:
+def _build_msgspec_schema(output: Any) -> Schema:
     schema = msgspec.json.schema(output)
     definitions = schema.get("$defs", {})
     for kind in set(_enums_in(msgspec.inspect.type_info(output), set())):
@@ -122,7 +122,7 @@ class RequestSchema:
         self.is_strict = True
         schema = self._convert(root, ())
         self.is_wrapped = schema.get("type") != "object"
-        self.schema = _closed({WRAPPER: schema}) if self.is_wrapped else schema
+        self.schema = _strict_object_schema({WRAPPER: schema}) if self.is_wrapped else schema
 
     def _convert(self, schema: object, within: tuple[str, ...]) -> Schema:
         if not isinstance(schema, Mapping):
@@ -148,7 +148,7 @@ class RequestSchema:
         if isinstance(reference := schema.get("$ref"), str):
             self._references += 1
             is_inlined = reference not in ("#", *within) and self._references <= _MAX_REFERENCES
-            target = resolved(reference, self._root) if is_inlined else None
+            target = resolve_reference(reference, self._root) if is_inlined else None
             return self._convert(target, (*within, reference))
         if "type" in schema:
             return None
@@ -170,7 +170,7 @@ class RequestSchema:
             not _is_omittable(given[name], properties[name]) for name in given.keys() - required
         )
         if others is False and not is_forced:
-            return _closed(properties)
+            return _strict_object_schema(properties)
         self.is_strict = False
         return {
             "properties": properties,
@@ -181,7 +181,7 @@ class RequestSchema:
         }
 
 
-def _closed(properties: Mapping[str, Schema]) -> Schema:
+def _strict_object_schema(properties: Mapping[str, Schema]) -> Schema:
     return {
         "type": "object",
         "properties": properties,

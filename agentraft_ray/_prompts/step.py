@@ -178,8 +178,8 @@ def llm(
     # Prompts with the same purpose have replies of similar length.
     purpose = (system, prompt if isinstance(prompt, str) else getattr(prompt, "__qualname__", ""))
 
-    async def filled_in(ctx: StepContext) -> tuple[str, _Parts]:
-        parts = await _parts_of(prompt, ctx)
+    async def render_prompts(ctx: StepContext) -> tuple[str, _Parts]:
+        parts = await _render_parts(prompt, ctx)
         filled = render_system(system, prompt, ctx) if system else ""
         return _paragraphs(filled, enum_legend(placeholders, form.instructions, ctx)), parts
 
@@ -196,11 +196,11 @@ def llm(
         max_tokens=max_tokens,
         min_probability=min_probability,
         prompt_id=short_digest(prompt if isinstance(prompt, str) else "", system),
-        render=filled_in,
+        render=render_prompts,
     )
 
     async def first_request(ctx: StepContext) -> PromptRequest:
-        filled, parts = await filled_in(ctx)
+        filled, parts = await render_prompts(ctx)
         sent = _paragraphs(filled, form.instructions)
         return PromptRequest(sent, parts)
 
@@ -214,25 +214,25 @@ def llm(
         votes = host is not None and host.votes
         grows = max_tokens is None
         sender = _sender(models.prepare, name, ctx.voters, purpose, grows=grows, votes=votes)
-        filled, unhinted = await filled_in(ctx)
+        filled, unhinted = await render_prompts(ctx)
         text = text_of(unhinted)
         # The description of the output is no template.
         sent = _paragraphs(filled, form.instructions)
-        read = partial(_data_in, form, filled + text, ctx)
+        read = partial(_parse_reply, form, filled + text, ctx)
         load_row = partial(row_texts, [filled, *unhinted], system, prompt)
         retry = await search.for_retry(ctx, declared, sent, text, read, load_row)
         draft = await find_noted_reply(ctx, sent, text)
         hint = correction_by_reviewers(ctx, draft) if retry else correction(ctx, draft)
-        parts = _followed_by(unhinted, hint)
+        parts = _append_hint(unhinted, hint)
         text = text_of(parts)
         retry = retry or await resampling_for(ctx, sender.config, name, sent, text)
-        ask = _bound(sender.ask, parts, retry)
+        ask = _bind_send(sender.ask, parts, retry)
         if host is not None and host.has_prepaid:
             ask = prepaid_first(ask, host, PromptRequest(sent, parts).digest(sender.config, ctx))
         with _untimed_model_waits(ctx):
             reply = await ctx.call(ask, sent, text, name=name, kind="model")
         data = read(await load_row() if needs_row(reply) else (), reply)
-        return data if output is str else _validated(data, declared, ctx)
+        return data if output is str else _convert_reply(data, declared, ctx)
 
     search = CandidateSearch(
         candidates, models.config_of(models.default) if models.default else None
@@ -281,7 +281,7 @@ def _untimed_model_waits(ctx: StepContext) -> AbstractContextManager[None]:
 _output_type = lru_cache(maxsize=_MAX_PREPARED)(OutputType)
 
 
-def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
+def _convert_reply(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
     """Convert a reply to the prompt's type, unless the runtime does so. Raises OutputRejected."""
     host = ctx.host if isinstance(ctx.host, RunningStep) else None
     if host is not None and host.runs(prompt):
@@ -297,7 +297,7 @@ def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
     return value
 
 
-def _data_in(
+def _parse_reply(
     form: OutputFormat, prompt: str, ctx: StepContext, row: Sequence[str], reply: str
 ) -> Any:
     """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
@@ -307,7 +307,7 @@ def _data_in(
     return data
 
 
-def _followed_by(parts: _Parts, hint: str | None) -> _Parts:
+def _append_hint(parts: _Parts, hint: str | None) -> _Parts:
     return [*parts, f"\n\n{hint}"] if hint else parts
 
 
@@ -337,17 +337,19 @@ def _sender(
     async def ask(system: str, prompt: str | _Parts, retry: Resampling | None = None) -> str:
         target = at_url(config.base_url or base_url_in(config.provider, os.environ))
         if retry is not None:
-            target = retry.applied_to(target)
+            target = retry.apply_to(target)
         reply = partial(_reply, target, system, purpose=purpose, retry=retry)
         if isinstance(prompt, str):
             return await reply(prompt, grows=grows, votes=votes)
-        async with loop_connections().files[target.traits_key].loaded(target, prompt) as content:
+        async with (
+            loop_connections().files[target.traits_key].open_content(target, prompt) as content
+        ):
             return await reply(content, grows=grows, votes=votes)
 
     return _Sender(config, ask)
 
 
-def _bound(
+def _bind_send(
     send: Callable[..., Awaitable[str]], parts: _Parts, retry: Resampling | None
 ) -> Callable[..., Awaitable[str]]:
     """Return a function of the recorded texts, in which files appear only as digests."""
@@ -365,7 +367,7 @@ def _paragraphs(*texts: str | None) -> str:
     return "\n\n".join(filter(None, texts))
 
 
-async def _parts_of(prompt: str | PromptFunction, ctx: StepContext) -> _Parts:
+async def _render_parts(prompt: str | PromptFunction, ctx: StepContext) -> _Parts:
     given = render(prompt, ctx) if isinstance(prompt, str) else await in_thread(prompt, ctx)
     parts = given if isinstance(given, list | tuple) else [given]
     is_valid = all(isinstance(part, str | File) for part in parts)

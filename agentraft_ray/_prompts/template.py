@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from pathlib import PurePath
 from typing import Any
 
-from agentraft_ray._prompts.inputs import labelled, with_decoded_media, written
+from agentraft_ray._prompts.inputs import format_input, label_files, with_decoded_media
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -85,14 +85,14 @@ def render(template: str, ctx: StepContext, *, needs_input: bool = True) -> list
         if isinstance(value, FILE_TYPES):
             parts.append(as_file(value))
         else:
-            parts.append(written(value, found["name"], nested))
+            parts.append(format_input(value, found["name"], nested))
             _warn_about_path(value, found["name"])
     if needs_input and values and all(_is_blank(leaf) for _, leaf in leaves(values)):
         # The model would invent an answer.
         raise NonRetryableError(
             f"the prompt must have an input, got blank or null for {', '.join(values)}."
         )
-    return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
+    return [*parts, template[end:], *(it for part in label_files(nested) for it in ("\n", part))]
 
 
 def enum_legend(placeholders: Collection[str], instructions: str, ctx: StepContext) -> str:

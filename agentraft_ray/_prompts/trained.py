@@ -13,7 +13,7 @@ from agentraft_ray._providers.connections import has_fleet
 from agentraft_ray._serving.addresses import resolve
 from agentraft_ray._serving.encoders.classifier import INPUT_VERSION, read_config
 from agentraft_ray._serving.encoders.in_process import InProcessModel
-from agentraft_ray._serving.encoders.loaded import classifier_of, tokenizer_of
+from agentraft_ray._serving.encoders.loaded import load_classifier, load_tokenizer
 from agentraft_ray._serving.encoders.stage_record import StageRecord, read_stage_record
 from agentraft_ray._serving.model_files import open_model
 from agentraft_ray._serving.options import engine_settings
@@ -85,7 +85,7 @@ class TrainedModel:
         if unknown := [name for name in self._config.classes if name not in values]:
             raise InvalidConfig(
                 f"The classes of {self._name!r} must be values of the step's output, got "
-                f"{_listed(unknown)}. Train it again on a pilot with the present classes."
+                f"{_format_classes(unknown)}. Train it again on a pilot with the present classes."
             )
         return values
 
@@ -116,7 +116,7 @@ class TrainedModel:
         if unlearned := [str(name) for name in self._values if name not in self._config.classes]:
             found.append(
                 f"{self._name} has not learned {len(unlearned)} of the step's classes: "
-                f"{_listed(unlearned)}. It may give their rows another class."
+                f"{_format_classes(unlearned)}. It may give their rows another class."
             )
         advice = "so its threshold may not suit this step. Audit a sample, or run a new pilot."
         if record.prompt_id not in ("", prompt_id):
@@ -138,7 +138,7 @@ class TrainedModel:
         with around_model_waits.get()():
             try:
                 vector = await self._vector(inputs.text(values))
-                classifier = await in_thread(classifier_of, self._files)
+                classifier = await in_thread(load_classifier, self._files)
             except (InvalidConfig, MissingExtra) as error:
                 raise self._outage(FaultKind.UNAVAILABLE, str(error)) from None
         name, probability = classifier.best(vector, inputs.key(values))
@@ -156,7 +156,9 @@ class TrainedModel:
 
     async def _vector(self, text: str) -> list[float]:
         def encode() -> list[int]:
-            return tokenizer_of(self._files).start_of(text, self._settings.max_prompt_tokens)[0]
+            return load_tokenizer(self._files).encode_start(text, self._settings.max_prompt_tokens)[
+                0
+            ]
 
         model: ServedModel = InProcessModel(self._files, self._settings)
         if self._is_served or (has_fleet() and model.missing(self._name)):
@@ -193,7 +195,7 @@ def counts_of(record: StageRecord, min_probability: float) -> StageCounts:
     )
 
 
-def _listed(classes: Iterable[str]) -> str:
+def _format_classes(classes: Iterable[str]) -> str:
     names = [str(json.loads(name)) for name in classes]
     if len(names) > _MAX_LISTED_CLASSES:
         names[_MAX_LISTED_CLASSES:] = ["..."]

@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     StepCommitted,
-    abbreviated,
+    abbreviate,
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
@@ -132,7 +132,7 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                     0,
                     position,
                     0,
-                    detail="; ".join(map(abbreviated, record.texts)),
+                    detail="; ".join(map(abbreviate, record.texts)),
                     at=record.at,
                 )
             ]
@@ -149,12 +149,12 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                 )
             ]
         case RunFinished():
-            return _finished(record, position)
+            return _announce_finish(record, position)
         case _:
-            return _called(record, position) if isinstance(record, CallRecorded) else []
+            return _announce_call(record, position) if isinstance(record, CallRecorded) else []
 
 
-def _called(record: CallRecorded, position: int) -> list[Announce]:
+def _announce_call(record: CallRecorded, position: int) -> list[Announce]:
     if record.details is None:
         return []
     call = CallSummary(
@@ -203,7 +203,7 @@ def _describe_block(check: GuardCheck) -> str:
 def _after_failure(
     state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool
 ) -> list[Announce]:
-    if state.exhausted(step) or state.of(step).blame:
+    if state.is_exhausted(step) or state.of(step).blame:
         return []
     announced: list[Announce] = []
     if rejected and state.plan.policies.rollback_on_failure:
@@ -232,7 +232,7 @@ def _after_failure(
     return announced
 
 
-def _finished(record: RunFinished, position: int) -> list[Announce]:
+def _announce_finish(record: RunFinished, position: int) -> list[Announce]:
     if record.outcome == "succeeded":
         return [Announce("run_success", -1, 0, position, 0, at=record.at)]
     message = record.error.message if record.error else record.outcome

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["MODEL_SEPARATOR", "AnswerLedger", "combined"]
+__all__ = ["MODEL_SEPARATOR", "AnswerLedger", "combine_answers"]
 
 MODEL_SEPARATOR = " + "
 """The text between the models that gave one answer."""
@@ -91,14 +91,14 @@ class AnswerLedger(msgspec.Struct, gc=False):
         """Return the result so far."""
         commits = [self.commits[at] for at in sorted(self.commits)]
         own = [Answers((model,), probability) for model, probability in commits if model]
-        return replace(combined(own), stages=self.stages.copy())
+        return replace(combine_answers(own), stages=self.stages.copy())
 
 
 def _name(spec: StepSpec, stage: int) -> str:
     return f"{spec.name}: {MODEL_SEPARATOR.join(spec.voters[stage])}"
 
 
-def combined(parts: Iterable[Answers]) -> Answers:
+def combine_answers(parts: Iterable[Answers]) -> Answers:
     """Return the answers of several steps or runs as one value."""
     models = list[str]()
     probabilities = list[float]()

@@ -78,7 +78,7 @@ class RunningEffect(msgspec.Struct, gc=False, eq=False):
 
     call: int
     step: int
-    lineage: int
+    rollback_count: int
     attempt: int
     due: float | None = None
     guarded_path: bytes | None = None
@@ -97,7 +97,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
 
     step: int
     spec: StepSpec
-    lineage: int
+    rollback_count: int
     number: int
     phase: Phase = Phase.PERMIT
     calls: dict[int, int] = {}
@@ -112,7 +112,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     payload: Payload | None = None
     certificate: Certificate | None = None
     reused: tuple[tuple[int, SampleKept], ...] = ()  # the samples that wait for keys, by number
-    is_held: bool | None = None  # see `Certificate`; None until the output has been compared
+    needs_review: bool | None = None  # see `Certificate`; None until the output has been compared
     opinion: str = ""  # the verifier that a second opinion must differ from
     rejection: VerificationResult | None = None  # the verdict that a second opinion may overrule
     # The rule that receives the run, the attempt and the findings in the phase COLLECTING.

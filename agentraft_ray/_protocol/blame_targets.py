@@ -8,7 +8,7 @@ from typing import NamedTuple
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 
-__all__ = ["BlameTarget", "target_of"]
+__all__ = ["BlameTarget", "resolve_blame"]
 
 _MAX_LISTED_NAMES = 20
 
@@ -31,7 +31,7 @@ class BlameTarget(NamedTuple):
     problem: str = ""
 
 
-def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> BlameTarget:
+def resolve_blame(state: RunState, accuser: int, verdict: VerificationResult) -> BlameTarget:
     """Resolve the blame in a verdict on the output of the step `accuser`."""
     plan = state.plan
     name = verdict.blame

@@ -21,15 +21,15 @@ __all__ = [
     "batch_shortfall",
     "batch_stop",
     "changes_total",
-    "exceeded",
     "fail",
+    "find_exceeded_limit",
+    "find_used_up_limit",
     "limits_spending",
     "note_usage",
     "reserve",
     "share",
     "shortfall",
-    "spent",
-    "used_up",
+    "spent_cost",
     "within_batch",
 ]
 
@@ -42,7 +42,7 @@ UNPRICED = (
 
 
 def reserve(
-    run: Run, step: int, lineage: int, number: int, sample: int
+    run: Run, step: int, rollback_count: int, number: int, sample: int
 ) -> tuple[str, float] | None:
     """Reserve the cost of one execution of a step.
 
@@ -51,9 +51,9 @@ def reserve(
     budget = run.policies.budget
     if budget is None:
         return None
-    exceeded_limit = exceeded(run)
+    exceeded_limit = find_exceeded_limit(run)
     if exceeded_limit is None:
-        run.persist(AttemptStarted(step, lineage, number, sample, budget.reserved))
+        run.persist(AttemptStarted(step, rollback_count, number, sample, budget.reserved))
     return exceeded_limit
 
 
@@ -70,9 +70,11 @@ def note_usage(run: Run, attempt: Attempt, call: int, usage: UsageReport) -> Non
         has_ended = report.when == "ended"
         if has_ended or report.total != known:
             step = attempt.step
-            lineage = attempt.lineage
+            rollback_count = attempt.rollback_count
             run.persist(
-                ChildCharged(step, lineage, report.child, report.total, added, has_ended, run.now)
+                ChildCharged(
+                    step, rollback_count, report.child, report.total, added, has_ended, run.now
+                )
             )
 
 
@@ -82,7 +84,7 @@ def changes_total(run: Run, cost: Cost) -> bool:
     return bool(cost.tokens or cost.usd_at_least or is_unpriced)
 
 
-def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
+def find_exceeded_limit(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
     """Return (resource, limit) for the first limit that one more execution could exceed.
 
     If `starts` is False, check for one more verification instead of one more step execution. Return
@@ -121,7 +123,7 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
         FREE,
     )
     used = attempt.cost.less(attempt.booked)
-    total = run.state.charged.less(own) + run.late + run.state.priced(used, own)
+    total = run.state.charged.less(own) + run.late + run.state.chargeable_cost(used, own)
     usd = float("inf") if total.usd is None else total.usd
     return Allowance(
         None if budget.tokens is None else max(0, budget.tokens - total.tokens),
@@ -149,7 +151,7 @@ def within_batch(run: Run, own: Allowance | None, limits: BudgetSpec, used: Cost
     return left
 
 
-def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
+def find_used_up_limit(run: Run, attempt: Attempt) -> tuple[str, float] | None:
     """Return (resource, limit) if a running step has exhausted the budget, otherwise None."""
     budget = run.policies.budget
     left = allowance(run, attempt)
@@ -166,7 +168,7 @@ def limits_spending(run: Run) -> BudgetSpec | None:
     return None if budget is None or (budget.tokens is None and budget.usd is None) else budget
 
 
-def spent(run: Run) -> Cost:
+def spent_cost(run: Run) -> Cost:
     """Return the cost that counts against the budget, without the reserves of running attempts."""
     total = run.state.charged.less(sum(run.state.reservations.values(), FREE)) + run.late
     return sum((attempt.cost.less(attempt.booked) for attempt in run.attempts.values()), total)

@@ -48,7 +48,7 @@ def take_command(run: Run, command: ExternalCommand) -> None:
     A command that does not apply is recorded as having no effect, so that it is removed from the
     run's queue of pending commands.
     """
-    run.taken(command.id)
+    run.take_command(command.id)
     if command.id in run.state.commands:
         _take(run, command, False)
         return
@@ -87,7 +87,7 @@ def _decide(run: Run, wait: OpenWait, command: Approve | Deny | Pick | Edit | An
     if isinstance(command, Answer) and not command.is_deferred:
         _take(run, command, True, wait)
         if attempt is not None:
-            dispatch.answered(run, attempt)
+            dispatch.on_question_answered(run, attempt)
     elif command.is_deferred or attempt is None or attempt.phase is not _PHASES.get(wait.about):
         _take(run, command, False, wait)
         # A batch that runs a row again cancels its waiting run without resuming it.
@@ -121,14 +121,16 @@ def _take_send_back(run: Run, command: SendBack) -> None:
     if step in run.attempts:  # The next attempt begins with `blame.resolve`.
         run.abandon(run.attempts[step])
     blamed = command.rejection.step
-    run.persist(CommandTaken(_logged(command, b""), True, run.now, step, command.lineage, blamed))
+    run.persist(
+        CommandTaken(_to_logged_command(command, b""), True, run.now, step, command.lineage, blamed)
+    )
     _record(run, [command.rejection])
 
 
 def _record(run: Run, decisions: Iterable[HumanDecision]) -> None:
     """Log decisions that end no wait. A settled value replaces the run's result."""
     for made in decisions:
-        decision = replace(made, output=run.stored(made.output))
+        decision = replace(made, output=run.store_payload(made.output))
         if decision.is_settled:
             verification.correct(run, decision)
         else:
@@ -157,7 +159,7 @@ def unapplied_decisions(
         case Deny():
             return state.rejections_in(replace(command, output=wait.subject), step, now)
         case Edit(problem=""):
-            output = state.payload_of(command.data)
+            output = state.create_payload(command.data)
         case Pick():
             picked = state.poll(step).find(command.candidate)
             assert picked is not None
@@ -173,7 +175,7 @@ def unapplied_decisions(
 
 def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: Edit) -> None:
     """Verify an edited output. After an invalid edit, the previous output waits again."""
-    output = run.state.payload_of(command.data)
+    output = run.state.create_payload(command.data)
     # Otherwise, a reviewer could repeat the verification until the output passes.
     if output.digest == wait.subject and wait.cause == "rejected" and not command.problem:
         command = replace(command, problem="the edit does not change the output")
@@ -219,20 +221,24 @@ def end_wait(run: Run, attempt: Attempt) -> None:
         )
         _take(run, default, True, wait)
     if late:
-        dispatch.answered(run, attempt)
+        dispatch.on_question_answered(run, attempt)
     else:
         dispatch.resume_step(run, attempt)
 
 
 def _take(run: Run, command: ExternalCommand, applied: bool, wait: OpenWait | None = None) -> None:
     if wait is None:
-        run.persist(CommandTaken(_logged(command, b""), applied, run.now))
+        run.persist(CommandTaken(_to_logged_command(command, b""), applied, run.now))
         return
-    lineage = run.state.history(wait.step).lineage
-    run.persist(CommandTaken(_logged(command, wait.subject), applied, run.now, wait.step, lineage))
+    rollback_count = run.state.history(wait.step).rollback_count
+    run.persist(
+        CommandTaken(
+            _to_logged_command(command, wait.subject), applied, run.now, wait.step, rollback_count
+        )
+    )
 
 
-def _logged(command: ExternalCommand, subject: bytes) -> LoggedCommand:
+def _to_logged_command(command: ExternalCommand, subject: bytes) -> LoggedCommand:
     """Return a command with the `OpenWait.subject`, and without the values of later records."""
     match command:
         case Answer():

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol import blame, budget, calls, outage, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
-from agentraft_ray._protocol.blame_targets import target_of
+from agentraft_ray._protocol.blame_targets import resolve_blame
 from agentraft_ray._protocol.hints import hint_for
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import WHOLE_STEP
@@ -46,23 +46,23 @@ from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause, VerificationResult
 
 __all__ = [
-    "answered",
-    "asked",
-    "counted",
     "fail_attempt",
+    "on_count_returned",
+    "on_keys_returned",
+    "on_permit_denied",
+    "on_permit_granted",
+    "on_probe_denied",
+    "on_probe_granted",
+    "on_question_answered",
+    "on_step_asked",
+    "on_step_raised",
+    "on_step_returned",
+    "on_worker_lost",
     "open_attempt",
-    "permit_denied",
-    "permit_granted",
-    "probe_denied",
-    "probe_granted",
     "probe_service",
-    "raised",
     "request_permit",
     "resume_step",
-    "returned",
-    "reused",
     "wake",
-    "worker_lost",
 ]
 
 _MAX_LAST_ERROR_CHARS = 2_000
@@ -96,7 +96,7 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait(
             "approval", run.plan.name(step), why, cause="rejected", culprit=state.culprit(step)
         )
-    elif state.exhausted(step) and not state.of(step).is_recalled:
+    elif state.is_exhausted(step) and not state.of(step).is_recalled:
         _fail_exhausted(run, step)
     elif proposal := state.of(step).proposal:
         verification.resume(run, attempt, proposal)
@@ -173,7 +173,7 @@ def request_permit(run: Run, attempt: Attempt) -> None:
         _dispatch(run, attempt)
         return
     attempt.phase = Phase.PERMIT
-    name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
+    name = run.attempt_id(attempt.step, attempt.rollback_count, attempt.number)
     history = run.state.history(attempt.step)
     has_failed = bool(history.rejections or history.errors or history.free_since)
     is_retry = has_failed and not history.has_abstained
@@ -183,14 +183,14 @@ def request_permit(run: Run, attempt: Attempt) -> None:
     run.command(AcquirePermit(run.open_call(attempt), scope, name, is_retry))
 
 
-def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
+def on_permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
     attempt.permit = event.permit
     attempt.is_probe = event.is_probe
     _dispatch(run, attempt)
 
 
-def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
+def on_permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
     if run.policies.on_breaker_open == "fail":
         name = run.plan.name(attempt.step)
@@ -223,19 +223,19 @@ def probe_service(run: Run, attempt: Attempt) -> None:
         request_permit(run, attempt)
         return
     attempt.phase = Phase.PROBE
-    name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
+    name = run.attempt_id(attempt.step, attempt.rollback_count, attempt.number)
     run.command(
         AcquirePermit(run.open_call(attempt), outage.scope(run, attempt.step, attempt.outage), name)
     )
 
 
-def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
+def on_probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
     attempt.probe = event.permit
     request_permit(run, attempt)
 
 
-def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
+def on_probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
     if event.is_tried:  # Another run is probing the service, which may take as long as its step.
         attempt.phase = Phase.OUTAGE
@@ -259,7 +259,9 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
-    exceeded_limit = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    exceeded_limit = budget.reserve(
+        run, attempt.step, attempt.rollback_count, attempt.number, sample
+    )
     if exceeded_limit is not None:
         budget.fail(run, attempt.step, *exceeded_limit)
         return
@@ -272,7 +274,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
     step = attempt.step
     voter = state.stage(step).voters[sample] if attempt.spec.voters else None
     hint = hint_for(state, step, voter)
-    replay = calls.replay_for(run, attempt)
+    replay = calls.build_replay(run, attempt)
     if hint.feedback:
         replay = replace(replay, feedback=hint.feedback)
     if state.is_new_voter(step, voter) and not state.history(step).rejected_by.startswith(HUMAN):
@@ -281,7 +283,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         RunStep(
             run.open_call(attempt, sample),
             attempt.step,
-            attempt.lineage,
+            attempt.rollback_count,
             attempt.number,
             sample,
             hint.text,
@@ -297,7 +299,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
 # --- while the step runs ---
 
 
-def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
+def on_step_asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     """Handle a step that was suspended to wait for answers or child runs.
 
     A suspension is neither a failure nor a separate attempt.
@@ -338,10 +340,10 @@ def resume_step(run: Run, attempt: Attempt) -> None:
     request_permit(run, attempt)
 
 
-def answered(run: Run, attempt: Attempt) -> None:
+def on_question_answered(run: Run, attempt: Attempt) -> None:
     """Handle an answered or expired question, and resume the step if no question is open."""
     if attempt.phase is Phase.BLAME:
-        run.release_held_steps()
+        run.reopen_steps_awaiting_blame()
     elif not run.state.of(attempt.step).questions:
         wake(run, attempt)
     elif attempt.phase is Phase.ANSWER:
@@ -359,14 +361,14 @@ def wake(run: Run, attempt: Attempt) -> None:
 # --- replies from workers ---
 
 
-def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
+def on_step_returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
     sample = run.close_call(attempt, event.call.number)
     attempt.cost = attempt.cost + event.cost
     if attempt.outage_since or attempt.outage is not None:
-        outage.ended(run, attempt)
-    payload = run.state.payload_of(event.data)
+        outage.end_outage(run, attempt)
+    payload = run.state.create_payload(event.data)
     if attempt.spec.votes:
-        _record_sample(run, attempt, sample, event, run.stored(payload))
+        _record_sample(run, attempt, sample, event, run.store_payload(payload))
     else:
         attempt.payload = payload
         verification.verify(run, attempt)
@@ -382,7 +384,7 @@ def _record_sample(
     voter = run.state.stage(attempt.step).voters[sample]
     record = SampleRecorded(
         attempt.step,
-        attempt.lineage,
+        attempt.rollback_count,
         attempt.number,
         sample,
         voter,
@@ -406,7 +408,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     """Verify the winner of the attempt's stage, draw more samples, or end a lost stage."""
     stage = run.state.stage(attempt.step)
     poll = run.state.poll(attempt.step)
-    drawn = poll.drawn(attempt.number, stage)
+    drawn = poll.drawn_samples(attempt.number, stage)
     is_last = run.state.is_last_attempt(attempt.step)
     if needs_field_count(drawn):
         if not attempt.calls:  # The outcome must not depend on the order in which samples finish.
@@ -429,18 +431,18 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     _draw_or_end_stage(run, attempt, poll, wanted)
 
 
-def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
+def on_count_returned(run: Run, attempt: Attempt, event: CountReturned) -> None:
     """Verify a merged output, draw more samples, or end a stage that has left disputes."""
     run.close_call(attempt, event.call.number)
     count = event.count
     stage = run.state.stage(attempt.step)
     poll = run.state.poll(attempt.step)
-    output = None if count.data is None else run.stored(run.state.payload_of(count.data))
+    output = None if count.data is None else run.store_payload(run.state.create_payload(count.data))
     if not count.wanted:
         run.persist(
             FieldsCounted(
                 attempt.step,
-                attempt.lineage,
+                attempt.rollback_count,
                 attempt.number,
                 output,
                 count.key,
@@ -455,13 +457,13 @@ def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
         _draw_or_end_stage(run, attempt, poll, count.wanted)
     else:
         attempt.payload = output
-        attempt.sample = poll.drawn(attempt.number, stage)[count.closest].sample
+        attempt.sample = poll.drawn_samples(attempt.number, stage)[count.closest].sample
         verification.verify(run, attempt)
 
 
 def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> None:
     stage = run.state.stage(attempt.step)
-    drawn = poll.drawn(attempt.number, stage)
+    drawn = poll.drawn_samples(attempt.number, stage)
     numbers = sorted({*range(len(stage.voters))} - {record.sample for record in drawn})[:wanted]
     if attempt.step in run.state.kept_samples and _reuse_samples(run, attempt, numbers):
         return
@@ -503,7 +505,7 @@ def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
     attempt.reused = tuple(
         (number, kept)
         for number in numbers
-        if (kept := state.kept_samples[step].get(attempt.spec.seat(stage, number)))
+        if (kept := state.kept_samples[step].get(attempt.spec.sample_key(stage, number)))
         and (kept.inputs, kept.source) == current
     )
     if not attempt.reused or step in state.decisions.hinted:
@@ -515,7 +517,7 @@ def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
     return True
 
 
-def reused(run: Run, attempt: Attempt, event: KeysReturned) -> None:
+def on_keys_returned(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     """Let stored samples vote with their current keys."""
     run.close_call(attempt, event.call.number)
     for number, kept in attempt.reused:
@@ -523,11 +525,11 @@ def reused(run: Run, attempt: Attempt, event: KeysReturned) -> None:
         run.persist(
             SampleRecorded(
                 attempt.step,
-                attempt.lineage,
+                attempt.rollback_count,
                 attempt.number,
                 number,
                 kept.seat[0],
-                run.stored(kept.output),
+                run.store_payload(kept.output),
                 found.key,
                 FREE,
                 run.now,
@@ -543,7 +545,7 @@ def reused(run: Run, attempt: Attempt, event: KeysReturned) -> None:
 def _has_other_voters(run: Run, attempt: Attempt, sample: int) -> bool:
     """Return True if another voter has answered in a sample's stage, or may still answer."""
     stage = run.state.stage(attempt.step)
-    drawn = run.state.poll(attempt.step).drawn(attempt.number, stage)
+    drawn = run.state.poll(attempt.step).drawn_samples(attempt.number, stage)
     failed = {record.sample for record in drawn if record.output is None}
     voters = {voter for number, voter in enumerate(stage.voters) if number not in failed}
     if not run.state.is_last_attempt(attempt.step):
@@ -563,7 +565,7 @@ def _is_unusable_sample(run: Run, attempt: Attempt, sample: int, event: StepRais
     return event.rejected is None or not is_alone or run.state.is_last_attempt(attempt.step)
 
 
-def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
+def on_step_raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
     sample = run.close_call(attempt, event.call.number)
     may_act = attempt.spec.may_act(run.state.history(attempt.step).rejections)
     if event.outage is not None and (event.outage.is_harmless or not may_act):
@@ -577,8 +579,8 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         return
     if event.rejected is not None:
         if attempt.outage_since:
-            outage.ended(run, attempt)
-        attempt.payload = run.state.payload_of(event.rejected[0])
+            outage.end_outage(run, attempt)
+        attempt.payload = run.state.create_payload(event.rejected[0])
         # The next voter must not replay this voter's calls.
         causes = () if attempt.spec.voters else event.causes
         _reject_own_output(run, attempt, event.rejected[1], causes)
@@ -604,7 +606,7 @@ def _reject_own_output(
     run: Run, attempt: Attempt, verdict: VerificationResult, causes: tuple[bytes, ...]
 ) -> None:
     """Handle a step that has raised a rejection. Without an output, unusable blame fails it."""
-    target = target_of(run.state, attempt.step, verdict)
+    target = resolve_blame(run.state, attempt.step, verdict)
     if target.problem or target.is_overruled:
         why = target.problem or f"{verdict.reasoning} (the output of {verdict.blame!r} was kept)"
         fail_attempt(run, attempt, FailureCause.NON_RETRYABLE, why, True)
@@ -632,7 +634,7 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
         _count_votes(run, attempt)  # The remaining samples may still decide the vote.
 
 
-def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
+def on_worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
     run.lost += run.in_flight.get(event.call.number, FREE)
     run.running_effects = {
@@ -687,12 +689,12 @@ def fail_attempt(
     else:
         calls.forget_causes(run, attempt, causes)
     step = attempt.step
-    lineage = attempt.lineage
+    rollback_count = attempt.rollback_count
     number = attempt.number
     run.persist(
         AttemptFailed(
             step,
-            lineage,
+            rollback_count,
             number,
             cause.value,
             message,

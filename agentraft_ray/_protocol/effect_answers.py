@@ -27,7 +27,7 @@ __all__ = [
     "call_content",
     "child_source",
     "current_id",
-    "selected",
+    "select_effects",
     "selection_problem",
     "undoing",
     "with_sources",
@@ -62,7 +62,7 @@ def with_sources(decision: HumanDecision, sources: Iterable[bytes]) -> HumanDeci
     return replace(decision, effect=replace(answer, sources=united))
 
 
-def selected(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
+def select_effects(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
     """Return the effects with these ids or names, or all effects if there are no names."""
     return [it for it in listed if not names or it.ref.id in names or it.call.name in names]
 
@@ -73,12 +73,12 @@ def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answ
     if len(listed) > _MAX_NAMED_EFFECTS:
         known += ", ..."
     for name in names:
-        if len(selected(listed, [name])) != 1:
+        if len(select_effects(listed, [name])) != 1:
             return (
                 f"an effect must be given by its id or its unique name, got {name!r:.100}. "
                 f"The effects are: {known or 'none'}."
             )
-    chosen = selected(listed, names)
+    chosen = select_effects(listed, names)
     if len(chosen) > 1 and (answer == "same" or not names):
         wanted = "one effect" if answer == "same" else "the effects that you have reversed"
         return f"the answer {answer!r} must name {wanted}. Select from: {known}."
@@ -108,7 +108,7 @@ def _changes(effect: ListedEffect, call: ListedCall | None) -> tuple[str, ...]:
 
 def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[EffectAnswer]:
     """Return the lasting part of the answer to a question that lists effects."""
-    effects = selected(question.effects, names)
+    effects = select_effects(question.effects, names)
     call = question.call
     if answer == "undone":
         answers = undoing(effects)

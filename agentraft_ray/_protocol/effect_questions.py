@@ -13,7 +13,7 @@ from agentraft_ray._protocol.records import (
     ListedCall,
     ListedEffect,
     Question,
-    abbreviated,
+    abbreviate,
 )
 
 __all__ = [
@@ -48,7 +48,7 @@ def describe_call(call: ListedCall) -> str:
     arguments = ", ".join(f"{name}: {value}" for name, value in call.arguments.items())
     if not arguments:
         return call.name
-    return f"{call.name} ({abbreviated(' '.join(arguments.split()), _MAX_CALL_CHARS)})"
+    return f"{call.name} ({abbreviate(' '.join(arguments.split()), _MAX_CALL_CHARS)})"
 
 
 def meanings(options: Sequence[str], count: int) -> dict[str, str]:

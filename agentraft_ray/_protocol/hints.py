@@ -78,17 +78,17 @@ def hint_for(state: RunState, step: int, voter: str | None = None) -> StepHint:
         lasting.append(state.task.hint.removeprefix(text_of_notes(state.task.notes)).strip())
     lasting += [text for text, voters in history.findings.items() if voter in (None, *voters)]
 
-    def followed_by(latest: str) -> str:
+    def join_with_latest(latest: str) -> str:
         if latest in history.findings or latest == state.task.hint or note.endswith(latest):
-            return _joined(lasting)
+            return _join_distinct(lasting)
         others = [text for text in lasting if latest != f"{REPEAT_NOTICE} {text}"]
-        return _joined([*others, latest])
+        return _join_distinct([*others, latest])
 
-    feedback = followed_by(rejection)
+    feedback = join_with_latest(rejection)
     return StepHint(
-        followed_by(history.hint or "") or None, (attempt, feedback) if feedback else None
+        join_with_latest(history.hint or "") or None, (attempt, feedback) if feedback else None
     )
 
 
-def _joined(texts: list[str]) -> str:
+def _join_distinct(texts: list[str]) -> str:
     return "\n".join(dict.fromkeys(filter(None, texts)))

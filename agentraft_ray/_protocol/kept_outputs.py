@@ -77,7 +77,7 @@ def kept_outputs(
     checked = set[str]()
     replayed = set[str]()
     with_children = {child.step for child in origin.started_children.values()}
-    excluded = {*edited, *_redefined(old, plan), *_found_wrong(origin, plan)}
+    excluded = {*edited, *_find_redefined_steps(old, plan), *_found_wrong(origin, plan)}
     for step in _parents_first(plan):
         name = plan.name(step)
         spec = plan.step(step)
@@ -138,7 +138,7 @@ def _parents_first(plan: Plan) -> Sequence[int]:
     return [*TopologicalSorter({step: plan.parents(step) for step in steps}).static_order()]
 
 
-def _redefined(old: Plan, new: Plan) -> set[str]:
+def _find_redefined_steps(old: Plan, new: Plan) -> set[str]:
     """Return the steps that two plans describe differently, apart from edges and verifiers."""
     before, after = (
         {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}

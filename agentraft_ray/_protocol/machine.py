@@ -338,7 +338,7 @@ class RunMachine(Run):
             if state.decisions.undone:
                 blame.notice_undone(self)
                 for attempt in calls.withdraw_outdated_questions(self):
-                    dispatch.answered(self, attempt)
+                    dispatch.on_question_answered(self, attempt)
             if len(attempts) == len(state.ready):
                 return
             dispatch.open_attempt(self, min(state.ready - attempts.keys()))

@@ -18,7 +18,7 @@ from agentraft_ray._util.outages import SCOPE, Outage
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
-    "ended",
+    "end_outage",
     "next_verifier_retry_at",
     "note",
     "open_breaker",
@@ -48,7 +48,7 @@ def note(run: Run, attempt: Attempt, event: StepRaised) -> None:
     attempt.outage = event.outage
     if event.waited_s:
         attempt.outage_since = attempt.outage_since or run.now - event.waited_s
-    _waits_for(run, attempt, event.message)
+    _announce_wait(run, attempt, event.message)
 
 
 def wait(run: Run, attempt: Attempt) -> None:
@@ -80,7 +80,7 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
         return False
     attempt.outage = outage
     attempt.outage_since = failed_at
-    _waits_for(run, attempt, history.message)
+    _announce_wait(run, attempt, history.message)
     wait_until(run, attempt, due, is_known=True)  # The number of retries already limits the wait.
     return True
 
@@ -97,7 +97,7 @@ def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False
     attempt.due = due if due <= attempt.outage_since + limit_s else None
 
 
-def ended(run: Run, attempt: Attempt) -> None:
+def end_outage(run: Run, attempt: Attempt) -> None:
     """Report that the service is available again, so that all waiting runs can continue."""
     run.release_probe(attempt, "success")
     attempt.outage = None
@@ -156,6 +156,6 @@ def _with_jitter(run: Run, attempt: Attempt, delay_s: float) -> float:
     return delay_s + run.jitter(attempt) * min(_JITTER_SHARE * delay_s, _MAX_JITTER_S)
 
 
-def _waits_for(run: Run, attempt: Attempt, message: str) -> None:
+def _announce_wait(run: Run, attempt: Attempt, message: str) -> None:
     attempt.waits_for = Wait("outage", run.plan.name(attempt.step), message[:_MAX_DETAIL_CHARS])
     run.announce("step_waiting", attempt.step, attempt.number, str(attempt.waits_for))

@@ -173,7 +173,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         size = len(self.voters[number])
         return Stage(number, self.voters[number], min(self.vote_margin or size, size))
 
-    def seat(self, stage: int, sample: int) -> tuple[str, int]:
+    def sample_key(self, stage: int, sample: int) -> tuple[str, int]:
         """Return a sample's voter, and how many of that voter's samples precede it in the vote."""
         if not self.voters:
             return "", stage * self.max_samples + sample

@@ -71,7 +71,7 @@ class StepProgress(msgspec.Struct, gc=False):
     invalid_edit: Edit | None = None
     unfilled: int = 0
 
-    def restarted(self) -> StepProgress:
+    def copy_for_retry(self) -> StepProgress:
         """Return the part that an operator's retry keeps: the calls, their cost and blame."""
         return StepProgress(
             self.journal, self.booked, self.trace_edits, self.opened, self.blame, self.blamed_child

@@ -149,7 +149,7 @@ class Run:
         if self.listening:
             self._commands.append(Announce(type_, step, attempt, detail=detail, at=self.now))
 
-    def stored(self, payload: Payload) -> Payload:
+    def store_payload(self, payload: Payload) -> Payload:
         """Return the form of `payload` that goes into a record.
 
         Large data is replaced by its digest, and is written as a blob together with the record.
@@ -169,7 +169,7 @@ class Run:
             self._blobs += ((payload.digest, payload.data),)
             self._bytes += payload.size
 
-    def taken(self, command_id: str) -> None:
+    def take_command(self, command_id: str) -> None:
         """Remove a command from the run's inbox when the pending records are appended."""
         self._taken += (command_id,)
 
@@ -272,12 +272,12 @@ class Run:
         """Begin the next attempt of a ready step."""
         history = self.state.history(step)
         attempt = self.attempts[step] = Attempt(
-            step, self.plan.step(step), history.lineage, history.attempt
+            step, self.plan.step(step), history.rollback_count, history.attempt
         )
         attempt.cost = attempt.booked = self.state.of(step).booked
         return attempt
 
-    def release_held_steps(self) -> None:
+    def reopen_steps_awaiting_blame(self) -> None:
         """End the attempts that wait for a decision on blame, so that they are opened again."""
         for attempt in list(self.attempts.values()):
             if attempt.phase is Phase.BLAME:
@@ -312,9 +312,9 @@ class Run:
 
     # --- names and delays ---
 
-    def attempt_id(self, step: int, lineage: int, number: int) -> str:
+    def attempt_id(self, step: int, rollback_count: int, number: int) -> str:
         """Return an attempt id that is unique across runs."""
-        return f"{self.state.run_id}/{step}/{lineage}/{number}"
+        return f"{self.state.run_id}/{step}/{rollback_count}/{number}"
 
     def source(self, step: int) -> str:
         """Return the digest of the settings, code and reviewers' notes behind a step's samples."""
@@ -324,5 +324,5 @@ class Run:
 
     def jitter(self, attempt: Attempt) -> float:
         """Return a number between 0 and 1 that is derived from a hash of the attempt's id."""
-        name = self.attempt_id(attempt.step, attempt.lineage, attempt.number)
+        name = self.attempt_id(attempt.step, attempt.rollback_count, attempt.number)
         return hashlib.sha256(name.encode()).digest()[0] / 255.0

@@ -22,8 +22,8 @@ def applies(state: RunState, request: SendBack) -> bool:
     """Return True if the run is still at the point from which a command sends it back."""
     if not may_accuse(state, request.accuser):
         return False
-    # A rollback of any earlier step changes the accuser's lineage.
-    if state.history(request.accuser).lineage != request.lineage:
+    # A rollback of any earlier step changes the accuser's rollback count.
+    if state.history(request.accuser).rollback_count != request.lineage:
         return False
     return request.is_from_child or find_wait(state, request.wait) is not None
 

@@ -31,7 +31,7 @@ def stop(run: Run, leader: Attempt, step: int, listed: Collection[bytes] = ()) -
     Otherwise, `leader` receives `ChildrenStopped` with the effects behind the ids in `listed`.
     """
     state = run.state
-    steps = set(run.state.cone(step))
+    steps = set(run.state.with_dependents(step))
     leader.phase = Phase.STOPPING
     end_attempts(run)
     children = tuple(

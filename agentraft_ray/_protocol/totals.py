@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agentraft_ray._protocol.answers import combined
+from agentraft_ray._protocol.answers import combine_answers
 from agentraft_ray._protocol.impact import AT_ONCE, STOPPED, UNKNOWN_REPLY, FirstReply
 from agentraft_ray._protocol.records import Answers, HumanDecision
 from agentraft_ray._protocol.state import RunState
@@ -127,7 +127,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 dict.fromkeys(
                     name
                     for step in state.proposed
-                    if (count := state.disputed(step))
+                    if (count := state.disputed_count(step))
                     for name in count.texts
                 )
             ),
@@ -182,7 +182,7 @@ def _answers(state: RunState) -> Answers | None:
         if child.answers is not None:  # The result of a child that was released is not used.
             is_used = key in state.holders
             parts.append(child.answers if is_used else Answers(stages=child.answers.stages))
-    return combined(parts) if parts else None
+    return combine_answers(parts) if parts else None
 
 
 def _steps(state: RunState) -> dict[str, str]:

@@ -28,22 +28,22 @@ __all__ = ["TRANSITIONS", "fail_if_out_of_time", "time_out"]
 
 
 TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
-    (Phase.PERMIT, PermitGranted): dispatch.permit_granted,
-    (Phase.PERMIT, PermitDenied): dispatch.permit_denied,
-    (Phase.PROBE, PermitGranted): dispatch.probe_granted,
-    (Phase.PROBE, PermitDenied): dispatch.probe_denied,
-    (Phase.RUNNING, StepReturned): dispatch.returned,
-    (Phase.RUNNING, StepRaised): dispatch.raised,
-    (Phase.RUNNING, StepCalled): calls.called,
-    (Phase.RUNNING, StepAsked): dispatch.asked,
-    (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
-    (Phase.COUNTING, CountReturned): dispatch.counted,
-    (Phase.REUSING, KeysReturned): dispatch.reused,
-    (Phase.COMPARING, KeysReturned): verification.compared,
-    (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
-    (Phase.COLLECTING, VerdictReturned): verification.findings_returned,
-    (Phase.STOPPING, ChildrenStopped): blame.stopped,
-    (Phase.READING, CommitRead): blame.commit_read,
+    (Phase.PERMIT, PermitGranted): dispatch.on_permit_granted,
+    (Phase.PERMIT, PermitDenied): dispatch.on_permit_denied,
+    (Phase.PROBE, PermitGranted): dispatch.on_probe_granted,
+    (Phase.PROBE, PermitDenied): dispatch.on_probe_denied,
+    (Phase.RUNNING, StepReturned): dispatch.on_step_returned,
+    (Phase.RUNNING, StepRaised): dispatch.on_step_raised,
+    (Phase.RUNNING, StepCalled): calls.on_step_called,
+    (Phase.RUNNING, StepAsked): dispatch.on_step_asked,
+    (Phase.RUNNING, WorkerLost): dispatch.on_worker_lost,
+    (Phase.COUNTING, CountReturned): dispatch.on_count_returned,
+    (Phase.REUSING, KeysReturned): dispatch.on_keys_returned,
+    (Phase.COMPARING, KeysReturned): verification.on_keys_compared,
+    (Phase.VERIFYING, VerdictReturned): verification.on_verdict_returned,
+    (Phase.COLLECTING, VerdictReturned): verification.on_findings_returned,
+    (Phase.STOPPING, ChildrenStopped): blame.on_children_stopped,
+    (Phase.READING, CommitRead): blame.on_commit_read,
 }
 """The rule for each phase and event type.
 
@@ -80,6 +80,6 @@ def time_out(run: Run, attempt: Attempt) -> None:
             message = f"the step did not return within {attempt.spec.timeout_s} s"
             dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
         case Phase.VERIFYING | Phase.COLLECTING:
-            verification.timed_out(run, attempt)
+            verification.on_timeout(run, attempt)
         case _:
             pass

@@ -11,7 +11,7 @@ import msgspec
 from agentraft_ray._protocol import budget, new_checks, outage
 from agentraft_ray._protocol.answers import MODEL_SEPARATOR
 from agentraft_ray._protocol.attempt import Attempt, Phase
-from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
+from agentraft_ray._protocol.blame_targets import BlameTarget, resolve_blame
 from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.history import MEMORY, REPEAT_NOTICE, STEP_VERIFIER
 from agentraft_ray._protocol.messages import (
@@ -61,9 +61,12 @@ from agentraft_ray.taxonomy import (
 __all__ = [
     "certify",
     "commit",
-    "compared",
     "correct",
-    "findings_returned",
+    "on_findings_returned",
+    "on_keys_compared",
+    "on_timeout",
+    "on_verdict_returned",
+    "on_verifier_failed",
     "pass_to_human",
     "propose_again",
     "reject",
@@ -71,9 +74,6 @@ __all__ = [
     "resume",
     "retry_verifier",
     "stop_retrying_verifier",
-    "timed_out",
-    "verdict_returned",
-    "verifier_failed",
     "verify",
     "verify_again",
     "verify_replacement",
@@ -108,7 +108,9 @@ def verify(run: Run, attempt: Attempt) -> None:
     before = state.rejected_before(step, output, attempt.sample)
     standing = [it for it in before if it.recheck != "always"]
     if standing:
-        verdict = _repeated([it for it in standing if it.certificate.verifier != MEMORY][-1])
+        verdict = _rebuild_rejection(
+            [it for it in standing if it.certificate.verifier != MEMORY][-1]
+        )
         verdict = replace(verdict, is_fact=any(it.is_fact for it in standing))
         if len(standing) > 1 or attempt.spec.voters or verdict.verifier.startswith(HUMAN):
             _collect(run, attempt, "checks", partial(_settle_repeat, verdict))
@@ -132,7 +134,7 @@ def _check_stored_output(run: Run, attempt: Attempt, output: bytes) -> bool:
     return True
 
 
-def _stored_output_failed(
+def _on_stored_output_failed(
     run: Run, attempt: Attempt, verdict: VerificationResult, target: BlameTarget
 ) -> None:
     """Handle a new verifier's rejection of a stored output, or its abstention."""
@@ -185,7 +187,7 @@ def _collect(
     _request(run, attempt, only, candidate)
 
 
-def findings_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+def on_findings_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     run.close_call(attempt, event.call.number)
     attempt.cost = attempt.cost + event.cost
     _continue_with(run, attempt, event.result)
@@ -198,7 +200,7 @@ def _continue_with(run: Run, attempt: Attempt, found: VerificationResult | None)
     attempt.on_findings(run, attempt, None if found is None or found.passed else found)
 
 
-def timed_out(run: Run, attempt: Attempt) -> None:
+def on_timeout(run: Run, attempt: Attempt) -> None:
     """Handle a verifier that has not replied in time."""
     run.abandon_calls(attempt)
     why = f"no verdict within {run.policies.verifier_timeout_s} s"
@@ -206,14 +208,18 @@ def timed_out(run: Run, attempt: Attempt) -> None:
     if attempt.phase is Phase.COLLECTING:
         _continue_with(run, attempt, fault)
     else:
-        verifier_failed(run, attempt, fault)
+        on_verifier_failed(run, attempt, fault)
 
 
 def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
     """Start to compare a new output with earlier decisions. Return False if there is no need."""
     decisions = run.state.decisions
     decided = [decision.output for decision in decisions.of(attempt.step)]
-    if not decided or attempt.is_held is not None or decisions.choice(attempt.step, output.digest):
+    if (
+        not decided
+        or attempt.needs_review is not None
+        or decisions.choice(attempt.step, output.digest)
+    ):
         return False
     if new_checks.is_settled(run.state, attempt.step, output.digest):
         return False
@@ -223,7 +229,7 @@ def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
     return True
 
 
-def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
+def on_keys_compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     """Verify the accepted value that a new output agrees with, or else the output itself."""
     run.close_call(attempt, event.call.number)
     assert attempt.payload is not None
@@ -248,7 +254,7 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
         outcome = "wait"
     # An output that repeats a confirmed output is still the step's own work.
     if isinstance(outcome, HumanDecision) and not outcome.confirms(new):
-        output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
+        output = run.store_payload(state.create_payload(event.keys[outcome.output.digest].data))
         decision = msgspec.structs.replace(outcome, output=output, is_settled=True)
         if seen and output.digest != new and not is_disputed:
             run.persist(_proposal(run, attempt, None))  # Audits measure the step's own output.
@@ -256,13 +262,13 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
         attempt.payload = output
         attempt.certificate = None
         run.persist(_proposal(run, attempt, None))
-    attempt.is_held = outcome == "wait"
+    attempt.needs_review = outcome == "wait"
     verify(run, attempt)
 
 
 def verify_again(run: Run, attempt: Attempt) -> None:
     """Retry the verification of an output, or fail the run if the budget is exhausted."""
-    exceeded_limit = budget.exceeded(run, starts=False)
+    exceeded_limit = budget.find_exceeded_limit(run, starts=False)
     if exceeded_limit is not None:
         budget.fail(run, attempt.step, *exceeded_limit)
     else:
@@ -288,7 +294,11 @@ def retry_verifier(run: Run, attempt: Attempt) -> None:
     The review item stays open in the meantime.
     """
     is_unverified = attempt.certificate is not None and attempt.certificate.kind == "fault"
-    if is_unverified and attempt.phase is Phase.APPROVAL and not budget.exceeded(run, starts=False):
+    if (
+        is_unverified
+        and attempt.phase is Phase.APPROVAL
+        and not budget.find_exceeded_limit(run, starts=False)
+    ):
         verify(run, attempt)
 
 
@@ -301,7 +311,7 @@ def stop_retrying_verifier(run: Run, attempt: Attempt) -> None:
         _await_approval(run, attempt)
 
 
-def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+def on_verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     run.close_call(attempt, event.call.number)
     result = event.result
     if result is None:  # No other verifier can give a second opinion on the repeated output.
@@ -323,7 +333,7 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
 def _follow_verdict(
     run: Run, attempt: Attempt, result: VerificationResult, *, is_stored: bool
 ) -> None:
-    target = target_of(run.state, attempt.step, result)
+    target = resolve_blame(run.state, attempt.step, result)
     match result.kind:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
             run, attempt
@@ -338,9 +348,9 @@ def _follow_verdict(
         case _ if target.problem:
             why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
             fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
-            verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
+            on_verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
         case VerdictKind.REJECT | VerdictKind.ABSTAIN if is_stored:
-            _stored_output_failed(run, attempt, result, target)
+            _on_stored_output_failed(run, attempt, result, target)
         case _ if target.is_overruled or (
             target.is_due and _contradicts_human(run, attempt, result)
         ):
@@ -348,16 +358,18 @@ def _follow_verdict(
         case _ if target.is_due:
             reject(run, attempt, result)
         case VerdictKind.REJECT if before := _rejections_of(run, attempt):
-            _rejected_again(run, attempt, result, len(before))
+            _on_repeated_rejection(run, attempt, result, len(before))
         case VerdictKind.REJECT | VerdictKind.ABSTAIN:
             _retry_or_propose(run, attempt, result, is_doubtful=result.kind is VerdictKind.ABSTAIN)
         case _ if _is_unaffordable(run, attempt, result):
             pass
         case _:
-            verifier_failed(run, attempt, result)
+            on_verifier_failed(run, attempt, result)
 
 
-def _rejected_again(run: Run, attempt: Attempt, verdict: VerificationResult, repeats: int) -> None:
+def _on_repeated_rejection(
+    run: Run, attempt: Attempt, verdict: VerificationResult, repeats: int
+) -> None:
     """Handle a new rejection of a repeated output. A higher tier may overrule the first repeat."""
     is_final = verdict.is_fact or not verdict.is_retryable
     if repeats > 1 or attempt.opinion or attempt.spec.voters or is_final:
@@ -445,13 +457,13 @@ def _check_candidates(run: Run, attempt: Attempt, findings: _Findings) -> None:
     poll = run.state.poll(attempt.step)
     for candidate in poll.candidates():
         if candidate.output.digest not in findings and not candidate.finding:
-            then = partial(_candidate_checked, findings, candidate)
+            then = partial(_on_candidate_checked, findings, candidate)
             _collect(run, attempt, "checks", then, candidate)
             return
     _propose_candidates(run, attempt, poll, findings)
 
 
-def _candidate_checked(
+def _on_candidate_checked(
     findings: _Findings,
     candidate: Candidate,
     run: Run,
@@ -468,7 +480,7 @@ def _candidate_checked(
 
 def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: _Findings) -> None:
     candidates = poll.candidates()
-    attempt.is_held = bool(run.state.decisions.of(attempt.step))
+    attempt.needs_review = bool(run.state.decisions.of(attempt.step))
     reasoning = f"{len(candidates)} candidate{'s' if len(candidates) > 1 else ''} to pick from"
     count = poll.deciding_count
     if count is not None and count.disputes:
@@ -501,7 +513,7 @@ def verify_replacement(run: Run, attempt: Attempt, output: Payload, sample: int)
     """Replace the waiting output with a reviewer's pick or edit, and verify it."""
     attempt.payload = output
     attempt.sample = sample
-    attempt.is_held = False
+    attempt.needs_review = False
     attempt.certificate = None
     attempt.waits_for = None
     attempt.faults = 0
@@ -545,7 +557,7 @@ def certify(
     return Certificate(
         state.run_id,
         step,
-        history.lineage,
+        history.rollback_count,
         history.attempt,
         inputs,
         parents,
@@ -604,13 +616,15 @@ def _certify_attempt(
     check = run.state.check_of(attempt.step, verdict.output)
     if check and check.is_committed and (earlier := check.certificate):
         verdict = msgspec.structs.replace(verdict, tally=earlier.tally, approval=earlier.approval)
-    return msgspec.structs.replace(verdict, is_held=True) if attempt.is_held else verdict
+    return msgspec.structs.replace(verdict, is_held=True) if attempt.needs_review else verdict
 
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
-    run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
+    run.persist(
+        StepCommitted(certificate, run.store_payload(attempt.payload), attempt.cost, run.now)
+    )
     if run.state.rollbacks or run.state.rechecked:  # See `awaits_recheck` and `is_stopped`.
         for other in list(run.attempts.values()):
             if other.phase is Phase.BLAME and not run.state.of(other.step).blame:
@@ -642,7 +656,7 @@ def reject(
     is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
-    target = target_of(run.state, attempt.step, result)
+    target = resolve_blame(run.state, attempt.step, result)
     is_free = is_free or target.is_due or _is_free(run, attempt)
     if target.step < 0 and _may_revise(run, attempt, result, is_free=is_free):
         causes = _find_last_model_call(run, attempt)
@@ -678,7 +692,7 @@ def _may_revise(run: Run, attempt: Attempt, verdict: VerificationResult, *, is_f
         and verdict.verifier != STEP_VERIFIER
         and not attempt.spec.votes
         and not state.history(attempt.step).has_revised
-        and not state.exhausted(attempt.step, further_rejections=1 if is_free else 2)
+        and not state.is_exhausted(attempt.step, further_rejections=1 if is_free else 2)
     )
 
 
@@ -749,7 +763,7 @@ def _settle_repeat(
     _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=not is_certain)
 
 
-def _repeated(record: AttemptRejected) -> VerificationResult:
+def _rebuild_rejection(record: AttemptRejected) -> VerificationResult:
     """Rebuild a recorded rejection as a cached verdict for the same output."""
     before = record.certificate
     remarks = verdict_in(record).remarks or Remarks()
@@ -788,7 +802,7 @@ def _from_memory(verdict: VerificationResult) -> VerificationResult:
     )
 
 
-def verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) -> None:
+def on_verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) -> None:
     """Retry a failed verifier a few times, then store the output and wait.
 
     After an outage or a configuration error, the run waits for the verifier. Otherwise the output
@@ -873,11 +887,11 @@ def _keep_output(run: Run, attempt: Attempt) -> None:
 def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> OutputProposed:
     assert attempt.payload is not None
     inputs = run.state.inputs_digest(attempt.step)
-    output = run.stored(attempt.payload)
+    output = run.store_payload(attempt.payload)
     attempt.booked = attempt.cost
     return OutputProposed(
         attempt.step,
-        attempt.lineage,
+        attempt.rollback_count,
         attempt.number,
         inputs,
         output,

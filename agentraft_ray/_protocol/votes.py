@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     SampleKept,
     SampleRecorded,
     StageTally,
-    abbreviated,
+    abbreviate,
 )
 from agentraft_ray._protocol.trace import TraceEntry, reused_entries
 
@@ -94,7 +94,7 @@ def describe_unusable(samples: Sequence[SampleRecorded], max_chars: int = 2_000)
             voters.setdefault(error, {})[record.voter or "a sample"] = None
     shown = list(voters.items())[:_MAX_ERRORS]
     return [
-        f"no vote from {', '.join(names)}: {abbreviated(error, max_chars // len(shown))}"
+        f"no vote from {', '.join(names)}: {abbreviate(error, max_chars // len(shown))}"
         for error, names in shown
     ]
 
@@ -199,7 +199,7 @@ class Poll:
         """Return the count by field of the last stage that ran, or None if it needed none."""
         return self.counts.get(self.samples[-1].attempt) if self.samples else None
 
-    def drawn(self, attempt: int, stage: Stage) -> list[SampleRecorded]:
+    def drawn_samples(self, attempt: int, stage: Stage) -> list[SampleRecorded]:
         """Return an attempt's samples in order, without those of voters that a fork replaced."""
         found = [
             record
@@ -217,13 +217,13 @@ class Poll:
         """
         for record, (rejections, calls) in zip(self.samples, self.origins, strict=True):
             stage = spec.stage(rejections)
-            has_seat = stage.voters[record.sample : record.sample + 1] == (record.voter,)
+            is_same_voter = stage.voters[record.sample : record.sample + 1] == (record.voter,)
             if record.output is None or record.prediction is not None:
                 continue
-            if has_seat and not any(call.id for call in calls):
+            if is_same_voter and not any(call.id for call in calls):
                 yield SampleKept(
                     record.step,
-                    spec.seat(stage.number, record.sample),
+                    spec.sample_key(stage.number, record.sample),
                     inputs,
                     record.source,
                     record.output,
@@ -266,7 +266,7 @@ class Poll:
 
     def tally(self, attempt: int, stage: Stage, output: bytes) -> StageTally:
         """Return the votes of a stage on an output."""
-        drawn = self.drawn(attempt, stage)
+        drawn = self.drawn_samples(attempt, stage)
         winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
         known = self.outputs.get(output)
         key = None if known is None else known.first.key

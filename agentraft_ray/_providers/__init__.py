@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._providers.api_keys import issued_keys
-from agentraft_ray._providers.attachments import Content, joined
+from agentraft_ray._providers.attachments import Content, join_contents
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
 from agentraft_ray._providers.callers import allow_incomplete, called_provider
 from agentraft_ray._providers.connections import (
@@ -25,13 +25,13 @@ from agentraft_ray._providers.connections import (
     current_verdict_scope,
     loop_connections,
 )
-from agentraft_ray._providers.context_window import Probe, filled_context, truncation_of
+from agentraft_ray._providers.context_window import Probe, detect_truncation, filled_context
 from agentraft_ray._providers.models import (
     TOOL_APIS,
     Mechanism,
     ModelTraits,
     Thinking,
-    adapted,
+    adapt_traits,
     without_marks,
 )
 from agentraft_ray._providers.output_limits import rejects_output_limit
@@ -129,7 +129,7 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
         reply = await send(config, system, user)
         if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
             probe = partial(_probe, partial(send, replace(config, is_probe=True)))
-            reply = await truncation_of(config, system, user, reply, probe) or reply
+            reply = await detect_truncation(config, system, user, reply, probe) or reply
         return reply
 
     if config.client is not None:
@@ -365,7 +365,7 @@ def _after_rejection(
     """Return the options to try after an error, or None if other options would not help."""
     kind = model_fault(error)
     if kind is FaultKind.BAD_REQUEST:
-        return adapted(config.api, traits, str(error))
+        return adapt_traits(config.api, traits, str(error))
     # Bedrock denies access if a model without a prompt cache receives a mark.
     if traits.marks and type(error).__name__ == "AccessDeniedException":
         return without_marks(traits)
@@ -392,7 +392,7 @@ def _prompts(traits: ModelTraits, system: str, user: Content) -> tuple[str, Cont
     """Return the system prompt and the user's message, joined if the model needs that."""
     if traits.system or not system:
         return system, user
-    return "", joined(system, "\n\n", user)
+    return "", join_contents(system, "\n\n", user)
 
 
 def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:

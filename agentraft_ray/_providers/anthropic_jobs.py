@@ -13,7 +13,13 @@ from typing import Any
 from agentraft_ray._providers import learned_request
 from agentraft_ray._providers.anthropic import messages_request
 from agentraft_ray._providers.attachments import Content
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.base import (
+    Completion,
+    ProviderConfig,
+    completion_of,
+    merge_options,
+    read,
+)
 from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 
@@ -34,7 +40,7 @@ class AnthropicJobs:
     @staticmethod
     def body(config: ProviderConfig, system: str, user: Content) -> dict[str, Any]:
         request = messages_request(config, *learned_request(config, system, user))
-        return merged(request, config.options)
+        return merge_options(request, config.options)
 
     async def create(self, token: str, lines: Iterable[tuple[str, bytes]]) -> str:
         requests = (_REQUEST % (line_id.encode(), body) for line_id, body in lines)

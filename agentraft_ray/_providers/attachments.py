@@ -50,7 +50,7 @@ def _limits_of(config: ProviderConfig) -> FileLimits:
     return limits
 
 
-def joined(*contents: Content) -> Content:
+def join_contents(*contents: Content) -> Content:
     """Concatenate contents. The result is a string unless it has attachments."""
     parts = [part for it in contents for part in ([it] if isinstance(it, str) else it)]
     if not any(isinstance(part, Attachment) for part in parts):
@@ -80,7 +80,7 @@ def _attachments_in(content: Content) -> list[Attachment]:
     return [] if isinstance(content, str) else [it for it in content if isinstance(it, Attachment)]
 
 
-def unpacked(file: File) -> Sequence[str | File]:
+def unpack_file(file: File) -> Sequence[str | File]:
     """Return the content of any file as text, PDFs and images. This call blocks.
 
     Raises:
@@ -104,7 +104,7 @@ def unpacked(file: File) -> Sequence[str | File]:
 
 
 def _parts(file: File) -> Sequence[str | File]:
-    return [it for part in read_parts(file) for it in _embedded(part, file)]
+    return [it for part in read_parts(file) for it in _unpack_embedded(part, file)]
 
 
 def _bytes_in(parts: Sequence[str | File]) -> int:
@@ -118,7 +118,7 @@ _cached_parts = cached(
 )(_parts)
 
 
-def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
+def _unpack_embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
     try:
         if isinstance(part, str):
             # The sender of a mail may have pasted a scan instead of attaching it.
@@ -126,7 +126,7 @@ def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
         else:
             parts = [attached_file(part)]
         for inner in parts:
-            yield from [inner] if isinstance(inner, str) else unpacked(inner)
+            yield from [inner] if isinstance(inner, str) else unpack_file(inner)
     except InvalidFile as error:
         name = "an encoded file" if isinstance(part, str) else f"the attachment {part.name!r}"
         raise InvalidFile(f"{outer!r} has {name} that cannot be shown: {error}") from None
@@ -139,7 +139,7 @@ def load(files: Sequence[File], limits: FileLimits) -> list[list[str | Attachmen
         InvalidFile: A file is empty, corrupt, encrypted, unsupported or too large.
         FileUnavailable: A file cannot be read.
     """
-    contents = list(map(unpacked, files))
+    contents = list(map(unpack_file, files))
     paged = [part for parts in contents for part in parts if isinstance(part, File)]
     name = ", ".join(map(repr, files[:3])) + (", ..." if files[3:] else "")
     text_bytes = sum(len(part) for parts in contents for part in parts if isinstance(part, str))
@@ -173,7 +173,7 @@ def _fit(files: list[File], limits: FileLimits, name: str) -> list[Sequence[Atta
             and file.size_bytes <= free_bytes
             and pages.is_portable_pdf(file)
         ):
-            pdfs[at] = Attachment(pages.content_of(file), PDF, counts[at])
+            pdfs[at] = Attachment(pages.read_content(file), PDF, counts[at])
             free_bytes -= file.size_bytes
     count = sum(counts) - sum(pdf.pages for pdf in pdfs.values())
     if count > limits.images:
@@ -218,14 +218,14 @@ class FileLoader:
             limits = limits._replace(total_bytes=limits.total_bytes - text_bytes)
             files = [part for part in parts if isinstance(part, File)]
             loaded = iter(await runtime_threads.run(load, files, limits))
-        return [part if isinstance(part, str) else joined(next(loaded)) for part in parts]
+        return [part if isinstance(part, str) else join_contents(next(loaded)) for part in parts]
 
     @contextlib.asynccontextmanager
-    async def loaded(
+    async def open_content(
         self, config: ProviderConfig, parts: Sequence[str | File]
     ) -> AsyncIterator[Content]:
         """Yield the content of a request, and count its bytes until the request has ended."""
-        content = joined(*await self.load(parts, _limits_of(config)))
+        content = join_contents(*await self.load(parts, _limits_of(config)))
         self._loaded_bytes += (size := _size_of(content))
         try:
             yield content

@@ -46,7 +46,7 @@ __all__ = [
     "completion_of",
     "fault_of",
     "is_shared_context_full",
-    "merged",
+    "merge_options",
     "read",
 ]
 
@@ -82,12 +82,12 @@ class ReplyFormat:
         return [json.loads(text) for text in (self.schema_json, self.plain_json) if text]
 
 
-def merged(request: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+def merge_options(request: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return a request with further options. Nested mappings are merged."""
     found = dict(request)
     for name, value in options.items():
         is_nested = isinstance(value, Mapping) and isinstance(found.get(name), Mapping)
-        found[name] = merged(found[name], value) if is_nested else value
+        found[name] = merge_options(found[name], value) if is_nested else value
     return found
 
 

@@ -18,7 +18,7 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     completion_of,
-    merged,
+    merge_options,
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
@@ -189,7 +189,7 @@ def _request(
         request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
     elif traits.thinking is Thinking.LEAST:
         request.setdefault("outputConfig", {})["effort"] = "low"
-    whole = merged(request, config.options)
+    whole = merge_options(request, config.options)
     if system and "system" in config.options:  # A cache point follows the system prompt.
         whole["system"] = [*request["system"], *whole["system"]]
     return whole

@@ -22,7 +22,7 @@ def allow_incomplete() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def unmetered() -> Iterator[None]:
+def suspend_metering() -> Iterator[None]:
     """Hide a verifier's SDK calls from the running step, because the verdict has their cost."""
     with assigned(current_meter, None), assigned(current_recorder, None):
         yield

@@ -12,11 +12,11 @@ import re
 from collections.abc import Awaitable, Callable
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.attachments import Content, joined, text_in
+from agentraft_ray._providers.attachments import Content, join_contents, text_in
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["filled_context", "truncation_of"]
+__all__ = ["detect_truncation", "filled_context"]
 
 Probe = Callable[[str, Content], Awaitable[Completion | VerifierFault]]
 """A function that sends a system prompt and a user prompt with a minimal output limit."""
@@ -49,7 +49,7 @@ def filled_context(config: ProviderConfig, reply: Completion, output_limit: int)
     )
 
 
-async def truncation_of(
+async def detect_truncation(
     config: ProviderConfig, system: str, user: Content, reply: Completion, probe: Probe
 ) -> VerifierFault | None:
     """Return a TOO_LONG fault if the server silently truncated the prompt, or else None.
@@ -108,14 +108,16 @@ async def _is_capped(system: str, user: Content, reply: Completion, probe: Probe
     prompt when the context fills up during generation.
     """
     words = max(1, reply.tokens_out)
-    longer = await _count(probe, system, joined(user, _FILLER * words))
+    longer = await _count(probe, system, join_contents(user, _FILLER * words))
     if words <= longer - reply.tokens_in <= _MAX_FILLER_TOKENS * words:
         return False
     # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only
     # equal counts prove truncation.
     if (
         longer != reply.tokens_in
-        and await _count(probe, system, joined(user, _FILLER * (3 * words + _TEMPLATE_TOKENS)))
+        and await _count(
+            probe, system, join_contents(user, _FILLER * (3 * words + _TEMPLATE_TOKENS))
+        )
         != longer
     ):
         return False

@@ -13,7 +13,13 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.base import (
+    Completion,
+    ProviderConfig,
+    completion_of,
+    merge_options,
+    read,
+)
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.registry import SYSTEM_ONE
 from agentraft_ray._providers.responses.values import Json
@@ -26,8 +32,8 @@ __all__ = [
     "DecisionClient",
     "DecisionQuestion",
     "ModelDecision",
+    "add_advice",
     "class_question",
-    "explained",
     "open_client",
     "warn_about_alias",
 ]
@@ -129,16 +135,16 @@ class DecisionClient(SdkClient):
         else:
             path = "/decisions"
             body = _openai_request(state, named)
-        body = merged({"model": config.model, **body}, config.options)
+        body = merge_options({"model": config.model, **body}, config.options)
         with allow_incomplete():
             content = await self._post_bytes(path, body, config, timeout_s)
 
-        def decision_in(content: bytes) -> ModelDecision:
+        def parse_decision(content: bytes) -> ModelDecision:
             response = json.loads(content)
             answers = dict(zip(questions, _answers(response, named), strict=True))
             return ModelDecision(answers, completion_of("decisions", response))
 
-        return read(decision_in, content, config.endpoint)
+        return read(parse_decision, content, config.endpoint)
 
 
 def _system_one_request(state: str, questions: Mapping[str, DecisionQuestion]) -> dict[str, Any]:
@@ -197,7 +203,7 @@ def _probabilities(answer: Json, question: DecisionQuestion) -> list[float]:
     return list(map(float, shares))
 
 
-def explained(fault: VerifierFault) -> VerifierFault:
+def add_advice(fault: VerifierFault) -> VerifierFault:
     """Return a fault with advice, if every request of its kind would fail in the same way."""
     if fault.status == _NOT_IMPLEMENTED:
         advice = (

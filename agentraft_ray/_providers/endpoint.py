@@ -14,9 +14,9 @@ from agentraft_ray._providers.base import Completion, is_shared_context_full
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.limited_calls import (
     PermitTimeout,
+    call_priority,
     count_exempt_tokens,
-    limited,
-    priority_of,
+    limit_call,
 )
 from agentraft_ray._providers.rate_limiter import LimitClaim, LimitDemand, Priority, RateLimiter
 from agentraft_ray._providers.registry import split_model
@@ -173,7 +173,7 @@ class Endpoint:
 
     async def _take_connection(self, stack: ExitStack, ends_at: float) -> VerifierFault | None:
         """Wait for a connection that `stack` will release, or return a fault."""
-        priority = priority_of(is_verdict=True)
+        priority = call_priority(is_verdict=True)
         turns = self._waiting[priority]
         if len(turns) >= self.limits.max_waiting:
             return self._busy(f"{len(turns)} requests are already waiting")
@@ -319,7 +319,7 @@ async def send_limited(
         total_s: The original time limit for the request and its waits, in seconds.
     """
     try:
-        async with limited(
+        async with limit_call(
             names, is_verdict=True, tokens=max_tokens, timeout_s=left_s - _RESPONSE_SHARE * total_s
         ) as call:
             with allow_incomplete():  # Step code may call a verifier itself.

@@ -24,7 +24,7 @@ _OUTPUT_LIMITS = (
 )
 
 
-def tokens_in(value: object) -> int:
+def estimate_tokens(value: object) -> int:
     """Return the approximate tokens of the text and media in JSON data."""
     return -(-_size(value, _MAX_DEPTH) // _BYTES_PER_TOKEN)
 

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 from agentraft_ray._providers import send_once, use_client
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
-from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._providers.connections import ProviderConnections
 from agentraft_ray._providers.prices import ModelPricing, PriceTable
 from agentraft_ray._providers.registry import PROVIDERS
@@ -130,7 +130,7 @@ class JobClients:
         return await self._use(config, partial(send_once, config, system, user))
 
     async def _use(self, config: ProviderConfig, work: Callable[[Any], Awaitable[T]]) -> T:
-        with unmetered():
+        with suspend_metering():
             return await use_client(config, work, self._connections)
 
     async def aclose(self) -> None:

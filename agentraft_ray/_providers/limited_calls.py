@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.estimates import tokens_in
+from agentraft_ray._providers.estimates import estimate_tokens
 from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.hooks.exchange import request_counter
 from agentraft_ray._providers.models import model_keys
@@ -31,14 +31,14 @@ __all__ = [
     "LimitScope",
     "LimitedCall",
     "PermitTimeout",
+    "call_priority",
     "count_exempt_tokens",
     "count_tokens",
     "current_limits",
     "is_batch",
-    "limited",
+    "limit_call",
     "limits_for",
     "model_names",
-    "priority_of",
 ]
 
 # A request that is sent this long after its permit was granted needs a new permit.
@@ -101,7 +101,7 @@ class LimitedCall:
     @property
     def is_enclosed(self) -> bool:
         """Whether enclosing calls hold a slot under each of this call's limits."""
-        return self.limits.keys() <= _names(_lineage(self.outer))
+        return self.limits.keys() <= _names(_enclosing_calls(self.outer))
 
     async def acquire(
         self,
@@ -113,7 +113,7 @@ class LimitedCall:
         beside: Iterable[LimitedCall] = (),
         can_wait: bool = True,
     ) -> None:
-        """Wait for the permit, as `limited` describes. Call `release` even if this raises.
+        """Wait for the permit, as `limit_call` describes. Call `release` even if this raises.
 
         Without `tokens`, they are estimated from `prompt`. The call also shares the slots of the
         calls in `beside`. Unless `can_wait`, it is only counted.
@@ -124,8 +124,8 @@ class LimitedCall:
             install_hooks()
         self.is_sized = tokens is not None or prompt is not None
         by_tokens = {name for name, limit in self.limits.items() if limit.tokens_per_minute}
-        size = tokens_in(prompt) if by_tokens else 0
-        enclosing = list(_lineage(self.outer))
+        size = estimate_tokens(prompt) if by_tokens else 0
+        enclosing = list(_enclosing_calls(self.outer))
         shared = _names(beside) - _names(enclosing)
         priority = Priority.CONTINUATION if can_wait else Priority.IMMEDIATE
         if size and enclosing:
@@ -134,7 +134,7 @@ class LimitedCall:
             await self._wait(LimitDemand(claims, priority, size, is_top_up=True), self._tickets)
         if claims := _claims(self.limits, self.outer, _names(enclosing) | shared):
             if any(claim.needs_slot for claim in claims):
-                priority = priority_of(is_verdict=is_verdict)
+                priority = call_priority(is_verdict=is_verdict)
             await self._wait(LimitDemand(claims, priority, tokens, size), self._tickets, timeout_s)
         self._granted_at = time.monotonic()
 
@@ -206,7 +206,7 @@ class LimitedCall:
 
 
 @contextlib.asynccontextmanager
-async def limited(
+async def limit_call(
     names: Iterable[str],
     *,
     is_verdict: bool = False,
@@ -276,10 +276,10 @@ def _claims(
 
 def _current_call() -> LimitedCall | None:
     call = request_counter.get()
-    return next(_lineage(call), None) if isinstance(call, LimitedCall) else None
+    return next(_enclosing_calls(call), None) if isinstance(call, LimitedCall) else None
 
 
-def _lineage(call: LimitedCall | None) -> Iterator[LimitedCall]:
+def _enclosing_calls(call: LimitedCall | None) -> Iterator[LimitedCall]:
     while call is not None:
         if call.is_open:
             yield call
@@ -289,7 +289,7 @@ def _lineage(call: LimitedCall | None) -> Iterator[LimitedCall]:
 def count_tokens(tokens: int) -> None:
     """Add token usage to the rate-limited calls that enclose the calling code."""
     with _counting:
-        for call in _lineage(_current_call()):
+        for call in _enclosing_calls(_current_call()):
             call.tokens += tokens
 
 
@@ -313,7 +313,7 @@ def is_batch() -> bool:
     return scope is not None and scope.is_batch
 
 
-def priority_of(*, is_verdict: bool) -> Priority:
+def call_priority(*, is_verdict: bool) -> Priority:
     """Return the priority of a call that the running step or verifier makes."""
     if is_batch():
         return Priority.BATCH_VERDICT if is_verdict else Priority.BATCH_CALL

@@ -1,7 +1,7 @@
 """The request options that a model needs, and the names under which users list it.
 
 `registry.py` has the first options for each model. If its server rejects a request,
-`adapted` selects the options to try next.
+`adapt_traits` selects the options to try next.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = [
     "Mechanism",
     "ModelTraits",
     "Thinking",
-    "adapted",
+    "adapt_traits",
     "bills_search_per_prompt",
     "model_keys",
     "without_marks",
@@ -114,7 +114,7 @@ TOOL_APIS = ("anthropic", "converse")
 """The APIs that have no JSON mode, and whose structured output accepts only strict schemas."""
 
 
-def adapted(api: str, traits: ModelTraits, message: str) -> ModelTraits | None:
+def adapt_traits(api: str, traits: ModelTraits, message: str) -> ModelTraits | None:
     """Return the options to try after a request was rejected, or None if none are left.
 
     They omit the option that the error message names, or else the marks for the prompt cache, or

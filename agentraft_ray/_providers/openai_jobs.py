@@ -8,7 +8,13 @@ from typing import Any
 
 from agentraft_ray._providers import learned_request
 from agentraft_ray._providers.attachments import Content
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.base import (
+    Completion,
+    ProviderConfig,
+    completion_of,
+    merge_options,
+    read,
+)
 from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 from agentraft_ray._providers.openai import chat_request
@@ -35,7 +41,9 @@ class OpenAIJobs:
 
     @staticmethod
     def body(config: ProviderConfig, system: str, user: Content) -> dict[str, Any]:
-        return merged(chat_request(config, *learned_request(config, system, user)), config.options)
+        return merge_options(
+            chat_request(config, *learned_request(config, system, user)), config.options
+        )
 
     async def create(self, token: str, lines: Iterable[tuple[str, bytes]]) -> str:
         with io.BytesIO() as content:

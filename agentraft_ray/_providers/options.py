@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from agentraft_ray._providers.base import merged
+from agentraft_ray._providers.base import merge_options
 from agentraft_ray._providers.registry import STEP_PROVIDERS, VLLM, split_model
 from agentraft_ray.errors import InvalidConfig
 
@@ -67,7 +67,7 @@ class RequestOptions:
         provider = split_model(model)[0]
         options = dict[str, Any]()
         for entry in ("", provider, model):
-            options = merged(options, self.entries.get(entry, {}))
+            options = merge_options(options, self.entries.get(entry, {}))
         if not isinstance(is_streamed := options.get("stream", False), bool):
             raise InvalidConfig(f"options['stream'] must be a bool, got {is_streamed!r:.100}.")
         if is_streamed and provider == VLLM:

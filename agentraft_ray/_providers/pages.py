@@ -65,7 +65,7 @@ def _key(file: File, *options: Hashable) -> Hashable:
 
 
 @cached(LRUCache(_CACHE_BYTES, len), _key, condition=threading.Condition())
-def content_of(whole: File) -> bytes:
+def read_content(whole: File) -> bytes:
     """Return the content of a document, which all its parts share."""
     return whole.read()
 
@@ -73,7 +73,7 @@ def content_of(whole: File) -> bytes:
 @cached(LRUCache(_CACHED_COUNTS), _key, condition=threading.Condition())
 def page_numbers(file: File) -> range:
     """Return the numbers of a file's pages, counted from 1. Raises `InvalidFile`."""
-    count = page_count(content_of(file.whole), file.media_type, repr(file))
+    count = page_count(read_content(file.whole), file.media_type, repr(file))
     if file.pages and file.pages[-1] > count:
         raise InvalidFile(f"{file!r} has only {count} pages. Split the document again.")
     return file.pages or range(1, count + 1)
@@ -84,7 +84,7 @@ def is_portable_pdf(file: File) -> bool:
     """Return whether a provider that reads PDFs accepts this file. Raises `InvalidFile`."""
     if file.media_type != PDF or file.pages:
         return False
-    with open_pdf(data := content_of(file), repr(file)) as document:
+    with open_pdf(data := read_content(file), repr(file)) as document:
         for index in range(document.pages):
             with document.locked_page(index):  # Loading a page checks it.
                 pass
@@ -102,13 +102,13 @@ def page_images(file: File, fit: Fit) -> tuple[Attachment, ...]:
     Raises:
         InvalidFile: The file is corrupt or encrypted, or has content that cannot be shown.
     """
-    data = content_of(file.whole)
-    pages = _rendered if file.media_type == PDF else _frames
+    data = read_content(file.whole)
+    pages = _render_pages if file.media_type == PDF else _frames
     with _DECODING:
         return tuple(pages(file, data, fit))
 
 
-def _rendered(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
+def _render_pages(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
     with open_pdf(data, repr(file)) as document:
         for number in page_numbers(file):
             with document.locked_page(number - 1) as page:
@@ -122,7 +122,7 @@ def _rendered(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
                 bitmap = page.render(scale=scale, rev_byteorder=True, prefer_bgrx=True)
                 with contextlib.closing(bitmap):
                     image = bitmap.to_pil()
-            yield _encoded(image, image.size, fit, is_bilevel=False)
+            yield _encode_image(image, image.size, fit, is_bilevel=False)
 
 
 def _check_glyphs(page: Any, name: str) -> None:
@@ -158,7 +158,7 @@ def _frames(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
                 image.load()  # Decoding checks the file.
                 yield Attachment(data, file.media_type)
             else:
-                yield _fitted(image, fit)
+                yield _fit_image(image, fit)
 
 
 def _repair_color_table(image: Image.Image) -> None:
@@ -202,11 +202,11 @@ def _max_scale(size: tuple[float, float], fit: Fit, pixels: int = _MAX_PIXELS) -
     return float(min(fit.side / max(size), (pixels / (size[0] * size[1])) ** 0.5))
 
 
-def _fitted(image: Image.Image, fit: Fit) -> Attachment:
+def _fit_image(image: Image.Image, fit: Fit) -> Attachment:
     aspect = _pixel_aspect(image)
     least = max(_DRAFT_SHARE * _max_scale(image.size, fit), _MIN_SIDE / max(image.size))
     image.draft(None, (round(image.width * least) or 1, round(image.height * least) or 1))
-    image = _flattened(ImageOps.exif_transpose(image))
+    image = _flatten_image(ImageOps.exif_transpose(image))
     colors = image.getcolors(2)
     is_bilevel = colors is not None and all(color in _BLACK_AND_WHITE for _, color in colors)
     width = image.width / min(aspect, 1)
@@ -214,10 +214,10 @@ def _fitted(image: Image.Image, fit: Fit) -> Attachment:
     pixels = _MAX_BILEVEL_PIXELS if is_bilevel else _MAX_PIXELS
     scale = min(1, _max_scale((width, height), fit, pixels))
     size = round(width * scale) or 1, round(height * scale) or 1
-    return _encoded(image, size, fit, is_bilevel=is_bilevel)
+    return _encode_image(image, size, fit, is_bilevel=is_bilevel)
 
 
-def _flattened(image: Image.Image) -> Image.Image:
+def _flatten_image(image: Image.Image) -> Image.Image:
     """Return an opaque image in the mode L or RGB."""
     if image.mode.startswith(("I", "F")):  # Conversion would clip a 16-bit scan to white.
         image = image.convert("F")
@@ -229,7 +229,7 @@ def _flattened(image: Image.Image) -> Image.Image:
     return image if image.mode == mode else image.convert(mode)
 
 
-def _encoded(
+def _encode_image(
     image: Image.Image, size: tuple[int, int], fit: Fit, *, is_bilevel: bool
 ) -> Attachment:
     if image.size != size:

@@ -54,9 +54,9 @@ class ProcessPermits(Permits):
                 EventLoopThread("agentraft rate limiter", loop=self._loop)
             return self._loop
 
-    def unused(self, names: list[str]) -> list[str]:
+    def unused_names(self, names: list[str]) -> list[str]:
         """Return the rate limit names for which no permit has been requested."""
-        return self._limiter.unused(names)
+        return self._limiter.unused_names(names)
 
     def _request(self, ticket: Ticket) -> None:
         self._reservations[ticket] = self._limiter.request(ticket.demand, ticket.grant)

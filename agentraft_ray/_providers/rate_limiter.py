@@ -240,7 +240,7 @@ class RateLimiter:
         """Hold back all requests except those with IMMEDIATE priority for `seconds`."""
         self._paused_until = asyncio.get_running_loop().time() + seconds
 
-    def unused(self, names: list[str]) -> list[str]:
+    def unused_names(self, names: list[str]) -> list[str]:
         """Return the limit names that no request has matched so far."""
         return [name for name in names if name not in self._requested]
 

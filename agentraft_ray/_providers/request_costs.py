@@ -6,10 +6,10 @@ from dataclasses import replace
 from functools import cached_property
 
 from agentraft_ray._providers.estimates import (
+    estimate_tokens,
     lost_output_tokens,
     output_tokens_of,
     samples_of,
-    tokens_in,
 )
 from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.prices import ModelPricing, PriceTable, warn_estimated, warn_unpriced
@@ -71,7 +71,7 @@ class RequestCosts:
         return cost, usage
 
     def _output_tokens(self, response: ModelResponse | None) -> int:
-        seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
+        seen = 0 if response is None else estimate_tokens((response.text, response.tool_calls))
         seen *= samples_of(self._body)  # The response has the text of only the first reply.
         if response is not None and response.is_complete:
             return seen
@@ -80,9 +80,9 @@ class RequestCosts:
     def _estimate(self, output_tokens: int) -> ModelUsage:
         request = self._request
         if request.is_conversation:
-            return ModelUsage("", "", tokens_in(self._body), output_tokens)
+            return ModelUsage("", "", estimate_tokens(self._body), output_tokens)
         has_tokens = request.wire is not None or "embed" in request.operation.lower()
-        return ModelUsage("", "", tokens_in(self._body) if has_tokens else 0, 0)
+        return ModelUsage("", "", estimate_tokens(self._body) if has_tokens else 0, 0)
 
 
 def _is_refused(response: ModelResponse) -> bool:

@@ -10,7 +10,13 @@ from typing import Any, ClassVar
 from urllib.parse import parse_qsl
 from urllib.request import getproxies
 
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
+from agentraft_ray._providers.base import (
+    Completion,
+    ProviderConfig,
+    completion_of,
+    merge_options,
+    read,
+)
 from agentraft_ray._providers.hooks.event_streams import ServerSentEvents
 from agentraft_ray._providers.registry import HOSTED_PROVIDERS
 from agentraft_ray._providers.responses import Wire
@@ -61,7 +67,7 @@ class SdkClient:
             async with asyncio.timeout(timeout_s):
                 content = await self._stream(body | {"stream": True}, config, timeout_s)
         else:
-            body = merged(body, config.options)
+            body = merge_options(body, config.options)
             content = await self._post_bytes(self.path, body, config, timeout_s)
         if config.is_streamed and not content.lstrip().startswith(b"{"):  # A server may not stream.
             events = list(ServerSentEvents().decode(content + b"\n\n"))
@@ -74,14 +80,16 @@ class SdkClient:
         """Return a whole stream, which has its usage unless the server rejects that option."""
         fields = self._usage_fields
         try:
-            request = merged(body | fields, config.options)
+            request = merge_options(body | fields, config.options)
             return await self._post_bytes(self.path, request, config, timeout_s)
         except Exception as error:
             is_named = any(name in str(error) for name in fields)
             if not is_named or model_fault(error) is not FaultKind.BAD_REQUEST:
                 raise
         # An error may repeat the whole request, so the option is at fault only if this succeeds.
-        content = await self._post_bytes(self.path, merged(body, config.options), config, timeout_s)
+        content = await self._post_bytes(
+            self.path, merge_options(body, config.options), config, timeout_s
+        )
         self._usage_fields = {}
         warn_once(
             "%s rejects %s, so its streams may lack their usage. Their cost is then estimated.",

@@ -63,17 +63,17 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
     if forced in _RULES_ONLY:
         return None
     if forced == LOCAL:
-        return _found(LOCAL, environ)
+        return _build_found_model(LOCAL, environ)
     if forced:
         _check_forced(forced, environ)
-        return _found(forced, environ)
+        return _build_found_model(forced, environ)
     name = _first_with_credentials(environ)
     if name is None:
         return None
     if not PROVIDERS[name].is_installed():
         _warn_not_installed(name)
         return None
-    found = _found(name, environ)
+    found = _build_found_model(name, environ)
     if not found.model and (problem := default_model_problem(name, environ)):
         warn_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
         return None
@@ -100,7 +100,7 @@ def choose(environ: Mapping[str, str]) -> FoundModel:
             f"No model provider is configured. Pass provider= ({known}) or complete_fn=, or set "
             f"{PROVIDER_VARIABLE}."
         )
-    return _found(name, environ)
+    return _build_found_model(name, environ)
 
 
 def judge_model(provider: str | None, model: str | None) -> tuple[str | None, str | None]:
@@ -156,7 +156,7 @@ def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
     return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
 
 
-def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
+def _build_found_model(name: str, environ: Mapping[str, str]) -> FoundModel:
     region = (
         (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None)
         if name == "bedrock"
@@ -177,7 +177,7 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
         )
     else:
         problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
-        if not problem and not _found(name, environ).model:
+        if not problem and not _build_found_model(name, environ).model:
             problem = default_model_problem(name, environ)
     if not problem:
         return

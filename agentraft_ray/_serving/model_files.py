@@ -100,7 +100,7 @@ def open_model(source: ModelVersion, kind: Mode | None) -> ModelFiles:
     Raises:
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
-    files = _adapted(source, kind) if ADAPTER_CONFIG in source else _plain(source, kind)
+    files = _read_adapter(source, kind) if ADAPTER_CONFIG in source else _plain(source, kind)
     record = source.json(TRAINING_RECORD) if TRAINING_RECORD in source else {}
     return replace(
         files,
@@ -111,7 +111,7 @@ def open_model(source: ModelVersion, kind: Mode | None) -> ModelFiles:
     )
 
 
-def _adapted(source: ModelVersion, kind: Mode | None) -> ModelFiles:
+def _read_adapter(source: ModelVersion, kind: Mode | None) -> ModelFiles:
     config = source.json(ADAPTER_CONFIG)
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:

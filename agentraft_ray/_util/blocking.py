@@ -14,10 +14,10 @@ from agentraft_ray._util.running_step import inheriting_step
 from agentraft_ray._util.thread_pool import ThreadPool
 
 __all__ = [
-    "awaited",
     "default_executor",
     "in_thread",
     "is_async",
+    "maybe_await",
     "run_blocking",
     "runtime_threads",
     "user_threads",
@@ -58,10 +58,10 @@ async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     """
     if is_async(function):
         return await function(*arguments)
-    return await awaited(await user_threads.run(function, *arguments))
+    return await maybe_await(await user_threads.run(function, *arguments))
 
 
-async def awaited(result: Any) -> Any:
+async def maybe_await(result: Any) -> Any:
     """Return the result of a function that may be sync or async."""
     return await result if inspect.isawaitable(result) else result
 

@@ -43,7 +43,7 @@ def bound_values(function: object) -> dict[str, object]:
     values |= getattr(function, "__kwdefaults__", None) or {}
     cells = getattr(function, "__closure__", None) or ()
     for name, cell in zip(code.co_freevars, cells, strict=True):
-        if name not in _stored(code, "STORE_DEREF"):
+        if name not in _stored_names(code, "STORE_DEREF"):
             with contextlib.suppress(ValueError):  # The variable has not been assigned yet.
                 values[name] = cell.cell_contents
     return values
@@ -51,11 +51,11 @@ def bound_values(function: object) -> dict[str, object]:
 
 def assigned_names(code: CodeType) -> set[str]:
     """Return the attributes that code assigns. They are state, such as a count of calls."""
-    return set(_stored(code, "STORE_ATTR"))
+    return set(_stored_names(code, "STORE_ATTR"))
 
 
 @lru_cache(maxsize=1024)
-def _stored(code: CodeType, operation: str) -> frozenset[str]:
+def _stored_names(code: CodeType, operation: str) -> frozenset[str]:
     return frozenset(
         instruction.argval
         for inner in code_objects(code)

@@ -70,7 +70,7 @@ class EventLoopThread:
             )
         ended = threading.Event()
         try:
-            future = self.start(_signalled(work, ended))
+            future = self.start(_run_and_signal(work, ended))
         except StoreUnavailable:
             work.close()  # Avoid a warning about a coroutine that is never awaited.
             raise
@@ -113,7 +113,7 @@ class EventLoopThread:
         self._loop.close()
 
 
-async def _signalled(work: Coroutine[Any, Any, T], ended: threading.Event) -> T:
+async def _run_and_signal(work: Coroutine[Any, Any, T], ended: threading.Event) -> T:
     try:
         return await work
     finally:

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from agentraft_ray._util.settings_files import project_directory
-from agentraft_ray._util.tracebacks import described
+from agentraft_ray._util.tracebacks import describe_exception
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 __all__ = ["add_project_to_path", "import_object", "in_script", "module_name", "path_of"]
@@ -54,7 +54,7 @@ def import_object(path: str) -> Any:
             "process."
         ) from error
     except Exception as error:
-        raise InvalidConfig(f"{path!r} cannot be imported: {described(error)}") from error
+        raise InvalidConfig(f"{path!r} cannot be imported: {describe_exception(error)}") from error
     for name in attribute.split("."):
         if not hasattr(found, name):
             raise InvalidConfig(

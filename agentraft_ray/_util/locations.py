@@ -144,7 +144,7 @@ class _Directory(Location):
         return self._path / name
 
     def create(self, name: str, data: bytes) -> bool:
-        with self._staged(name, io.BytesIO(data)) as staged:
+        with self._stage_file(name, io.BytesIO(data)) as staged:
             try:
                 os.link(staged, self._file(name))
             except FileExistsError:
@@ -152,18 +152,18 @@ class _Directory(Location):
         return True
 
     def write(self, name: str, data: bytes) -> None:
-        with self._staged(name, io.BytesIO(data)) as staged:
+        with self._stage_file(name, io.BytesIO(data)) as staged:
             staged.replace(self._file(name))
 
     def upload(self, name: str, source: Path) -> None:
-        with source.open("rb") as data, self._staged(name, data) as staged:
+        with source.open("rb") as data, self._stage_file(name, data) as staged:
             staged.replace(self._file(name))
 
     def download(self, name: str, target: Path) -> None:
         shutil.copyfile(self._file(name), target)
 
     @contextlib.contextmanager
-    def _staged(self, name: str, data: IO[bytes]) -> Iterator[Path]:
+    def _stage_file(self, name: str, data: IO[bytes]) -> Iterator[Path]:
         """Write `data` to a hidden file beside `name`, yield its path, then sync the folder."""
         target = self._file(name)
         self._make_folder(target.parent)

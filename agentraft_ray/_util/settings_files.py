@@ -50,7 +50,7 @@ def read_settings(
             for name, variable in variables.items()
             if (text := os.environ.get(variable))
         },
-        *(_settings_in(file, table) for file in _settings_files()),
+        *(_read_settings(file, table) for file in _settings_files()),
     ]
     for source in sources:
         if "store" in found and found["store"].value != "embedded":
@@ -84,10 +84,10 @@ def _settings_files() -> list[Path]:
             raise InvalidConfig(
                 f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
             )
-        return [file, *(other for other in _files_in(file.parent) if other.name != CONFIG_FILE)]
+        return [file, *(other for other in _find_files(file.parent) if other.name != CONFIG_FILE)]
     for start in _search_starts():
         for directory in (start, *start.parents):
-            if files := _files_in(directory):
+            if files := _find_files(directory):
                 _check_owners(files, start)
                 return files
     return []
@@ -105,7 +105,7 @@ def _search_starts() -> list[Path]:
         return starts
 
 
-def _files_in(directory: Path) -> list[Path]:
+def _find_files(directory: Path) -> list[Path]:
     own = directory / CONFIG_FILE
     shared = directory / _PROJECT_FILE
     files = [own] if os.path.isfile(own) else []  # noqa: PTH113 - a forbidden directory has none
@@ -124,7 +124,7 @@ def _check_owners(files: list[Path], start: Path) -> None:
             )
 
 
-def _settings_in(file: Path, table: str) -> dict[str, Configured]:
+def _read_settings(file: Path, table: str) -> dict[str, Configured]:
     values = _read(file) or {}
     if table:
         values = values.get(table, {})
@@ -133,13 +133,13 @@ def _settings_in(file: Path, table: str) -> dict[str, Configured]:
             f"{table or 'tool.agentraft'} in {file} must be a table, with one setting per line."
         )
     return {
-        name: Configured(_anchored(value, file.parent) if name in _PATHS else value, str(file))
+        name: Configured(_resolve_path(value, file.parent) if name in _PATHS else value, str(file))
         for name, value in values.items()
         if table or name not in _TABLES
     }
 
 
-def _anchored(path: object, directory: Path) -> object:
+def _resolve_path(path: object, directory: Path) -> object:
     if isinstance(path, str) and path not in {"", "off"} and "://" not in path:
         return str(directory / Path(path).expanduser())
     return path
@@ -150,12 +150,12 @@ def _read(file: Path) -> dict[str, Any] | None:
     try:
         data = file.read_bytes()
         if file.name != _PROJECT_FILE:
-            return _parsed(data)
-        return _parsed(data).get("tool", {}).get("agentraft") if b"agentraft" in data else None
+            return _parse_toml(data)
+        return _parse_toml(data).get("tool", {}).get("agentraft") if b"agentraft" in data else None
     except (OSError, tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise InvalidConfig(f"The settings file {file} must be readable TOML: {error}") from None
 
 
 @functools.lru_cache(maxsize=8)
-def _parsed(data: bytes) -> dict[str, Any]:
+def _parse_toml(data: bytes) -> dict[str, Any]:
     return tomllib.loads(data.decode())

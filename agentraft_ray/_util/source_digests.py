@@ -152,7 +152,7 @@ def instructions_of(item: object) -> object:
 def _definition_of(code: CodeType) -> _Definition | None:
     """Return the node from which a code object was compiled, or None if that is unknown."""
     linecache.checkcache(code.co_filename)
-    codes, nodes = _compiled("".join(linecache.getlines(code.co_filename)))
+    codes, nodes = _compile_source("".join(linecache.getlines(code.co_filename)))
     found = nodes.get((code.co_name, code.co_firstlineno))
     if not found or code not in codes:
         return None
@@ -173,7 +173,7 @@ def _definition_of(code: CodeType) -> _Definition | None:
 
 
 @lru_cache(maxsize=16)
-def _compiled(source: str) -> tuple[set[CodeType], dict[tuple[str, int], list[_Definition]]]:
+def _compile_source(source: str) -> tuple[set[CodeType], dict[tuple[str, int], list[_Definition]]]:
     """Return the code objects of a file, and its definitions by their names and first lines."""
     try:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.

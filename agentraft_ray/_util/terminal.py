@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from agentraft_ray._util.untrusted_text import coded, written_out
+from agentraft_ray._util.untrusted_text import format_code_point, replace_hidden
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -33,7 +33,7 @@ _PLAIN_S = 10.0  # The interval between lines in a file or pipe.
 
 def one_line(text: str) -> str:
     """Return a text on one line, with control and direction characters written as code points."""
-    return written_out(re.sub(r"\r?\n|\t", " ", text), coded).replace("\n", " ")
+    return replace_hidden(re.sub(r"\r?\n|\t", " ", text), format_code_point).replace("\n", " ")
 
 
 def table_text(rows: Iterable[Sequence[object]], styles: Mapping[str, str] | None = None) -> str:

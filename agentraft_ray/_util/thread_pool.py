@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 from agentraft_ray._util.running_step import assigned, starts_shared_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray._util.tracebacks import described
+from agentraft_ray._util.tracebacks import describe_exception
 
 __all__ = ["ThreadPool"]
 
@@ -266,7 +266,7 @@ def _call_for_loop(fn: Callable[[], T]) -> T:
     try:
         return fn()
     except (StopIteration, SystemExit, KeyboardInterrupt) as error:
-        raise RuntimeError(f"the function raised {described(error)}") from error
+        raise RuntimeError(f"the function raised {describe_exception(error)}") from error
 
 
 _pools: WeakSet[ThreadPool] = WeakSet()

@@ -19,7 +19,7 @@ __all__ = [
     "at_work",
     "brief",
     "chain_of",
-    "described",
+    "describe_exception",
     "location_of",
     "mask_sent_keys",
     "text_of",
@@ -50,7 +50,7 @@ _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
 _Frame = tuple[str, int, str]  # file, line, function
 
 
-def described(error: BaseException, max_chars: int = MAX_DESCRIPTION_CHARS) -> str:
+def describe_exception(error: BaseException, max_chars: int = MAX_DESCRIPTION_CHARS) -> str:
     """Return an exception's class, message, location in user code, and causes.
 
     The format is ``KeyError: 'total' (/app/steps.py:12 in load); caused by ...``. A group that

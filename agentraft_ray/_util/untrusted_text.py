@@ -18,7 +18,7 @@ import re
 import unicodedata
 from collections.abc import Callable, Iterable
 
-__all__ = ["LINE_MARK", "Fence", "coded", "marked", "visible", "written_out"]
+__all__ = ["LINE_MARK", "Fence", "format_code_point", "mark_untrusted", "replace_hidden", "visible"]
 
 LINE_MARK = "| "
 
@@ -60,10 +60,12 @@ def visible(text: str) -> str:
     >>> visible("a\u200bb >>> c")
     'a[U+200B]b >>[U+003E] c'
     """
-    return _LOOKALIKES.sub(_broken_up, written_out(text.replace("\r\n", "\n"), coded))
+    return _LOOKALIKES.sub(
+        _escape_brackets, replace_hidden(text.replace("\r\n", "\n"), format_code_point)
+    )
 
 
-def written_out(text: str, code: Callable[[str, int], str]) -> str:
+def replace_hidden(text: str, code: Callable[[str, int], str]) -> str:
     """Replace each run of a hidden character with ``code(character, run_length)``.
 
     Hidden characters are control and direction characters, blanks other than spaces, and joiners
@@ -84,13 +86,13 @@ def written_out(text: str, code: Callable[[str, int], str]) -> str:
     )
 
 
-def coded(char: str, times: int = 1) -> str:
+def format_code_point(char: str, times: int = 1) -> str:
     """Format a character as its code point, adding a newline if it is a line break."""
     code = f"[U+{ord(char):04X}]" if times == 1 else f"[U+{ord(char):04X} x{times}]"
     return code + ("\n" if char in _BREAKS else "")
 
 
-def marked(text: str) -> str:
+def mark_untrusted(text: str) -> str:
     """Mark each line of a text as untrusted. The text must have been sanitized with `visible`."""
     return "\n".join([LINE_MARK + line for line in text.split("\n")])
 
@@ -114,7 +116,7 @@ class Fence:
 
     def block(self, title: str, text: str) -> str:
         """Return `text` between delimiters, under a trusted `title`."""
-        return f"<<<{self.tag} {title}\n{marked(text)}\n{self.tag}>>>"
+        return f"<<<{self.tag} {title}\n{mark_untrusted(text)}\n{self.tag}>>>"
 
 
 def _is_hidden(char: str) -> bool:
@@ -159,14 +161,14 @@ def _is_joined_letter(char: str) -> bool:
     )
 
 
-def _broken_up(run: re.Match[str]) -> str:
+def _escape_brackets(run: re.Match[str]) -> str:
     """Escape enough brackets of a run that no three consecutive brackets remain."""
     pieces = []
     weight = 0
     for char in run.group():
         weight += _WEIGHT.get(char, 0)
         if weight >= _FENCE_WEIGHT and char in _WEIGHT:
-            pieces.append(coded(char))
+            pieces.append(format_code_point(char))
             weight = 0
         else:
             pieces.append(char)

@@ -24,7 +24,7 @@ __all__ = [
     "describe_findings",
     "finding_for_model",
     "finding_id",
-    "merged",
+    "merge_verdicts",
     "plain_answer",
     "plain_name",
     "with_findings",
@@ -68,7 +68,7 @@ def finding_id(verdict: VerificationResult) -> str:
     return f"{DOUBT if is_doubt else verdict.kind.value}:{digest(content.encode()).hex()[:16]}"
 
 
-def merged(
+def merge_verdicts(
     verdicts: Sequence[VerificationResult], kind: VerdictKind | None = None
 ) -> VerificationResult:
     """Return one verdict with the findings, hints and costs of all `verdicts`.
@@ -89,10 +89,10 @@ def merged(
     verdict = replace(
         max(deciding, key=lambda it: counts[it.error_type]),
         confidence=max(confidences) if kind is VerdictKind.REJECT else min(confidences),
-        verifier=_joined("+", (it.verifier for it in deciding)),
+        verifier=_join_distinct("+", (it.verifier for it in deciding)),
         cost=sum((it.cost for it in verdicts), FREE),
-        prompt=_joined("+", (it.prompt for it in deciding)),
-        calibration=_joined("+", (it.calibration for it in deciding)),
+        prompt=_join_distinct("+", (it.prompt for it in deciding)),
+        calibration=_join_distinct("+", (it.calibration for it in deciding)),
         # A retry would fail before the longest outage has ended.
         failure=max(
             (it.failure for it in deciding if it.failure is not None),
@@ -154,15 +154,15 @@ def _showing(verdict: VerificationResult, shown: list[VerificationResult]) -> Ve
     )
     return replace(
         verdict,
-        hint=_joined(" ", hints) or None,
-        reasoning=_joined("; ", map(describe_findings, shown)),
+        hint=_join_distinct(" ", hints) or None,
+        reasoning=_join_distinct("; ", map(describe_findings, shown)),
         evidence=tuple(item for it in shown for item in it.evidence)[:MAX_EVIDENCE],
         findings=tuple(item for it in shown for item in it.findings),
         skipped=tuple(item for it in shown for item in it.skipped),
     )
 
 
-def _joined(separator: str, texts: Iterable[str | None]) -> str:
+def _join_distinct(separator: str, texts: Iterable[str | None]) -> str:
     """Join distinct texts. Long texts are shortened, so that the log's limit hides no other."""
     parts = {text: text for text in texts if text}
     room = MAX_HINT_CHARS - len(separator) * (len(parts) - 1)

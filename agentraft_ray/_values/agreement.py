@@ -42,7 +42,7 @@ class FieldKeys:
         """Return True if a field is compared."""
         return self.keys[name] is not None if name in self.keys else self.compares_others
 
-    def uncompared(self, prefix: str = "") -> Iterator[str]:
+    def describe_uncompared(self, prefix: str = "") -> Iterator[str]:
         """Describe the fields that are not compared."""
         if not self.compares_others:
             yield f"the fields other than {', '.join(prefix + name for name in self.keys)}"
@@ -50,7 +50,7 @@ class FieldKeys:
             if key is None:
                 yield prefix + name
             elif isinstance(key, FieldKeys):
-                yield from key.uncompared(f"{prefix}{name}.")
+                yield from key.describe_uncompared(f"{prefix}{name}.")
 
 
 def compares_fields(key: Key | None) -> bool:

@@ -34,7 +34,7 @@ __all__ = [
     "required_keys",
     "return_type",
     "share_annotations",
-    "unwrapped",
+    "unwrap_annotation",
     "with_types",
 ]
 
@@ -87,7 +87,7 @@ def return_type(fn: Any) -> tuple[Any, str]:
     The type is Any if the annotation is missing or cannot be resolved.
     """
     raw = own_annotations(fn).get("return", Any)
-    found, flaw = _resolved(raw, namespace_of(fn), getattr(fn, "__module__", None))
+    found, flaw = _resolve_annotation(raw, namespace_of(fn), getattr(fn, "__module__", None))
     origin = typing.get_origin(found)
     # An awaitable result is awaited, so use the type that it produces.
     if isinstance(origin, type) and issubclass(origin, abc.Awaitable):
@@ -114,7 +114,7 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
                 base.__name__: base,
             }
             found |= {
-                name: _resolved(annotation, names, base.__module__)
+                name: _resolve_annotation(annotation, names, base.__module__)
                 for name, annotation in raw.items()
             }
     fields = {
@@ -127,7 +127,7 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
     ]
 
 
-def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[Any, str]:
+def _resolve_annotation(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[Any, str]:
     """Resolve an annotation with forward references. Return its type and an error or ""."""
     holder = types.SimpleNamespace(__annotations__={"it": raw})
     names = namespace
@@ -210,17 +210,17 @@ def parts_of(annotation: Any) -> Iterator[Any]:
 
 def bare(annotation: Any) -> Any:
     """Unwrap `Annotated`, `NewType`, type aliases and qualifiers such as `Required`."""
-    return unwrapped(annotation)[0]
+    return unwrap_annotation(annotation)[0]
 
 
-def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
+def unwrap_annotation(annotation: Any) -> tuple[Any, list[Any]]:
     """Return the result of `bare`, and the metadata of each `Annotated`, the innermost first."""
     metadata: list[Any] = []
     while True:
         origin = typing.get_origin(annotation)
         if origin in _TRANSPARENT or getattr(origin, "_name", "") == "ReadOnly":
             annotation, *items = typing.get_args(annotation)
-            metadata[:0] = _flattened(items)
+            metadata[:0] = _flatten_metadata(items)
         elif hasattr(annotation, "__supertype__"):  # NewType
             annotation = annotation.__supertype__
         elif type(annotation).__name__ == "TypeAliasType":
@@ -229,12 +229,12 @@ def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
             return annotation, metadata
 
 
-def _flattened(metadata: abc.Iterable[Any]) -> Iterator[Any]:
+def _flatten_metadata(metadata: abc.Iterable[Any]) -> Iterator[Any]:
     for item in metadata:
         if is_field_info(item):
-            yield from _flattened(item.metadata)
+            yield from _flatten_metadata(item.metadata)
         elif getattr(item, "__is_annotated_types_grouped_metadata__", False):
-            yield from _flattened(item)
+            yield from _flatten_metadata(item)
         else:
             yield item
 
@@ -256,7 +256,7 @@ def has_pydantic_rules(kind: Any, hints: Mapping[str, Any]) -> bool:
     members = [type(item).__name__ for base in kind.__mro__ for item in vars(base).values()]
     decorators = getattr(kind, "__pydantic_decorators__", None)
     functions = [
-        getattr(item, "func", None) for one in hints.values() for item in unwrapped(one)[1]
+        getattr(item, "func", None) for one in hints.values() for item in unwrap_annotation(one)[1]
     ]
     return bool(
         hasattr(kind, "__pydantic_config__")
@@ -323,7 +323,7 @@ def with_types(owner: Any) -> dict[str, Any]:
     found = {}
     for name, raw in own_annotations(owner).items():
         read, flaw = (
-            _resolved(raw, names, owner.__module__)
+            _resolve_annotation(raw, names, owner.__module__)
             if isinstance(raw, (str, typing.ForwardRef))
             else (raw, "")
         )

@@ -59,14 +59,14 @@ class Assignment:
     key: Callable[[Any], Hashable]
     is_in_model: bool = False
 
-    def typed(self, value: Any, annotation: Any, originals: Sequence[Any]) -> Any:
+    def convert(self, value: Any, annotation: Any, originals: Sequence[Any]) -> Any:
         """Return a value in its type, or raise TypeMismatch. `originals` are valid values."""
         if originals:
             key = self.key(value)
             for original in originals:
                 if original is value or self.key(original) == key:
                     return original
-        value = self._converted(value, bare(annotation), originals)
+        value = self._convert_by_hint(value, bare(annotation), originals)
         if self.is_in_model:
             return value
         checked = self.validator.check(value, annotation)
@@ -74,7 +74,7 @@ class Assignment:
             raise TypeMismatch(("", _CHANGES))
         return checked
 
-    def _converted(self, value: Any, hint: Any, originals: Sequence[Any]) -> Any:
+    def _convert_by_hint(self, value: Any, hint: Any, originals: Sequence[Any]) -> Any:
         kind = typing.get_origin(hint) or hint
         if kind in UNIONS:
             return self._option(value, hint, originals)
@@ -128,7 +128,7 @@ class Assignment:
         mismatches = []
         for option in sorted(options, key=rank):
             try:
-                return self.typed(value, option, [one for one in originals if fits(one, option)])
+                return self.convert(value, option, [one for one in originals if fits(one, option)])
             except TypeMismatch as mismatch:
                 mismatches.append(mismatch)
         raise next((one for one in mismatches if one.flaws[0][0]), mismatches[0])
@@ -138,7 +138,7 @@ class Assignment:
     ) -> dict[Any, Any]:
         def field(name: Any) -> Any:
             known = [one[name] for one in originals if name in one]
-            return self.typed(fields[name], hints.get(name, Any), known)
+            return self.convert(fields[name], hints.get(name, Any), known)
 
         items = convert_all(((name, field, name) for name in fields), ".{}".format)
         return dict(zip(fields, items, strict=True))
@@ -161,7 +161,7 @@ class Assignment:
             with contextlib.suppress(ValueError):  # The keys of JSON are strings.
                 name = wanted(name) if _is_subclass(wanted, float) else name
                 name = int(name) if _is_subclass(wanted, int) else name
-            return self.typed(name, key_type, examples)
+            return self.convert(name, key_type, examples)
 
         fields = {key(name): item for name, item in value.items()}
         if len(fields) != len(value):
@@ -184,7 +184,7 @@ class Assignment:
 
         def item(at: int) -> Any:
             known = [match[at] for match in matches if at in match]
-            return self.typed(items[at], inside[0], known or example)
+            return self.convert(items[at], inside[0], known or example)
 
         return convert_all(((at, item, at) for at in range(len(items))), "[{}]".format)
 
@@ -230,7 +230,7 @@ class Assignment:
         valid = [
             n for n in fields if any(fields[n] is one.get(n, MISSING) for one in [*known, blank])
         ]
-        build = functools.partial(_constructed, kind, is_model)
+        build = functools.partial(_construct, kind, is_model)
         built, rest = build(fields, valid)
         old, old_rest = states[0] if states else ({}, [])
         # The result for the original shows which differences the new values have caused.
@@ -262,7 +262,7 @@ class Assignment:
         return builder_of(kind)(built | dict(zip(fields, finals, strict=True)), rest)
 
 
-def _constructed(
+def _construct(
     kind: Any, is_model: bool, fields: dict[str, Any], valid: Sequence[str]
 ) -> tuple[dict[str, Any], list[Any]]:
     """Run a class's rules on a copy of its fields, and return the state of the instance."""
@@ -275,7 +275,9 @@ def _constructed(
             return splitter_of(kind)(declared_checks().construct(kind, fields, valid))
         arguments = {keys[name]: item for name, item in fields.items() if name in keys}
         missing = [
-            (f".{name}", IS_MISSING) for name in family.required(kind) if name not in arguments
+            (f".{name}", IS_MISSING)
+            for name in family.required_names(kind)
+            if name not in arguments
         ]
         if not missing:
             return splitter_of(kind)(family.make(kind, arguments))

@@ -30,11 +30,11 @@ from agentraft_ray._values.instances import (
     builtin_of,
     builtin_value,
     check_stored_fields,
-    extended,
     family_of,
     is_url,
     json_value,
     python_scalar,
+    rebuild_builtin_subclass,
     splitter_of,
     stored_type_of,
 )
@@ -233,7 +233,9 @@ class Codec:
         if kind is tuple:
             return Ext(_TUPLE, _write(self._items(value, depth)))
         if kind in _COLLECTIONS:
-            return Ext(_COLLECTION, _write([_COLLECTIONS[kind], self._collected(value, depth)]))
+            return Ext(
+                _COLLECTION, _write([_COLLECTIONS[kind], self._convert_collection(value, depth)])
+            )
         if kind is set or kind is frozenset:
             # Sort the items so that equal sets have equal encodings.
             items = sorted(map(_write, self._items(value, depth, "{{{}}}".format)))
@@ -340,7 +342,7 @@ class Codec:
                 unencodable.path = format_key(key) + unencodable.path
                 raise
 
-    def _collected(self, value: Any, depth: int) -> Any:
+    def _convert_collection(self, value: Any, depth: int) -> Any:
         if isinstance(value, dict):
             content = self._mapping(dict(value), depth, has_order=isinstance(value, OrderedDict))
             return (
@@ -374,7 +376,7 @@ class Codec:
                 )
             )
         if code == _EXTENDED:
-            return content if kind is None else extended(kind, content, *rest)
+            return content if kind is None else rebuild_builtin_subclass(kind, content, *rest)
         if code == _MEMBER:
             return rest[0] if kind is None else _member(kind, content, rest[0])
         if kind is None:
@@ -450,10 +452,10 @@ def decode_raw(data: bytes) -> Any:
         LogCorrupted: The bytes were not produced by `encode_output`.
     """
 
-    def kept(code: int, inner: memoryview) -> Any:
+    def keep_extension(code: int, inner: memoryview) -> Any:
         return read(inner)[0] if code == _FLAWED else Kept(_KINDS[code], read(inner))
 
-    read = msgspec.msgpack.Decoder(ext_hook=kept).decode
+    read = msgspec.msgpack.Decoder(ext_hook=keep_extension).decode
     try:
         return read(data)
     except (msgspec.MsgspecError, LookupError, RecursionError) as error:

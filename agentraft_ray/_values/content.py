@@ -19,19 +19,19 @@ from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_
 from agentraft_ray._values.instances import json_like
 
 __all__ = [
-    "composed",
-    "data_of",
     "encoded_files_in",
     "fields_of",
     "files_in",
     "leaves",
-    "normalised",
+    "normalize_text",
+    "parse_if_json",
+    "parse_json",
     "pieces",
     "plain",
     "render",
     "strict_json",
-    "structured",
     "texts_in",
+    "to_nfc",
     "windows",
 ]
 
@@ -261,14 +261,14 @@ def _text_of(leaf: Any) -> str:
         return repr(leaf)
 
 
-def normalised(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Normalize text for comparison: NFKC, quotes, hyphens, whitespace and case."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text.translate(_QUOTES)).translate(_QUOTES)
     return " ".join(text.split()).casefold()
 
 
-def composed(text: str) -> str:
+def to_nfc(text: str) -> str:
     """Return `text` in Unicode NFC with plain hyphens. Line breaks are preserved."""
     return text if text.isascii() else unicodedata.normalize("NFC", text).translate(_HYPHENS)
 
@@ -294,14 +294,14 @@ def strict_json(text: str, *, control_characters: bool = False, keeps_digits: bo
             text,
             strict=not control_characters,
             parse_constant=_reject_constant,
-            parse_float=_written if keeps_digits else _finite,
+            parse_float=_parse_float if keeps_digits else _finite,
             object_pairs_hook=_unique_keys,
         )
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
 
 
-def data_of(text: str, *, keeps_digits: bool = False) -> Any:
+def parse_json(text: str, *, keeps_digits: bool = False) -> Any:
     """Parse JSON, allowing a surrounding code fence and raw line breaks in strings.
 
     Raises:
@@ -313,11 +313,11 @@ def data_of(text: str, *, keeps_digits: bool = False) -> Any:
     return strict_json(text, control_characters=True, keeps_digits=keeps_digits)
 
 
-def structured(output: Any) -> Any:
+def parse_if_json(output: Any) -> Any:
     """Parse `output` if it is a JSON object or array in text form, else return it as is."""
     if isinstance(output, str) and output.lstrip()[:1] in ("{", "[", "`"):
         try:
-            data = data_of(output)
+            data = parse_json(output)
         except ValueError:
             return output
         return data if isinstance(data, (dict, list)) else output
@@ -335,7 +335,7 @@ def _finite(digits: str) -> float:
     return value
 
 
-def _written(digits: str) -> float:
+def _parse_float(digits: str) -> float:
     if len(digits) <= sys.float_info.dig:
         return _finite(digits)
     value = _WrittenFloat(_finite(digits))
@@ -363,7 +363,7 @@ def windows(text: str, size: int, overlap: int) -> Iterator[str]:
     """
     start = 0
     while len(text) - start > size:
-        end = _cut(text, start + size - size // 4, start + size)
+        end = _find_break(text, start + size - size // 4, start + size)
         yield text[start:end]
         start = end - overlap
     yield text[start:]
@@ -380,7 +380,7 @@ def pieces(text: str) -> Iterator[tuple[int, str]]:
         start += len(piece)
 
 
-def _cut(text: str, earliest: int, latest: int) -> int:
+def _find_break(text: str, earliest: int, latest: int) -> int:
     for mark in _BREAKS:
         at = text.rfind(mark, earliest, latest)
         if at >= 0:

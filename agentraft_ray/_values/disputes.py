@@ -76,7 +76,7 @@ class Draft(NamedTuple):
         record, disputes = decode_output(data)
         return cls(record, tuple(Dispute(**fields) for fields in disputes))
 
-    def answered(self, answers: Mapping[str, Any]) -> Any:
+    def with_answers(self, answers: Mapping[str, Any]) -> Any:
         """Return the record with new values for all disputed fields, and for any others.
 
         Fields are named by `path_text`. Text is read in the type of its field. None removes an
@@ -92,7 +92,7 @@ class Draft(NamedTuple):
         ]:
             raise InvalidConfig(f"Every disputed field needs a value. Missing: {missing!r:.300}.")
         unused = dict(answers)
-        record = _Answers(unused, disputes).applied(self.record, (), self.shape)
+        record = _Answers(unused, disputes).apply(self.record, (), self.shape)
         if unused:
             raise InvalidConfig(f"The output has no fields named {list(unused)!r:.300}.")
         return record
@@ -110,16 +110,14 @@ class _Answers:
     unused: dict[str, Any]
     disputes: Mapping[str, Dispute]
 
-    def applied(
-        self, value: Any, path: tuple[Any, ...], shape: Shape, is_item: bool = False
-    ) -> Any:
+    def apply(self, value: Any, path: tuple[Any, ...], shape: Shape, is_item: bool = False) -> Any:
         """Return a part of the record with its answers."""
         if (name := path_text(path)) in self.unused:
             dispute = self.disputes.get(name)
             answer = self.unused.pop(name)
             offered = dispute.values if dispute else (value,)
             shape = shape.of_all(offered)
-            value = _chosen(name, answer, offered, shape)
+            value = _resolve_answer(name, answer, offered, shape)
             is_cleared = shape.empty == "omitted" and not isinstance(answer, Choice)
             if value is None and (is_item or is_cleared or (dispute and dispute.is_optional)):
                 return _REMOVED
@@ -137,8 +135,8 @@ class _Answers:
 
     def _record(self, record: dict[Any, Any], path: tuple[Any, ...], shape: Shape) -> Any:
         fields = {
-            name: self.applied(value, (*path, name), shape.part(name))
-            for name, value in (record | shape.omitted(record)).items()
+            name: self.apply(value, (*path, name), shape.part(name))
+            for name, value in (record | shape.omitted_fields(record)).items()
         }
         return {
             name: value
@@ -151,11 +149,11 @@ class _Answers:
         shape = shape.part().of_all(items)
         while any(name.startswith(path_text((*path, len(items)))) for name in self.unused):
             items.append(shape.blank())
-        items = [self.applied(item, (*path, at), shape, True) for at, item in enumerate(items)]
+        items = [self.apply(item, (*path, at), shape, True) for at, item in enumerate(items)]
         return type(value)(item for item in items if item is not _REMOVED)
 
 
-def _chosen(name: str, answer: Any, offered: Sequence[Any], shape: Shape) -> Any:
+def _resolve_answer(name: str, answer: Any, offered: Sequence[Any], shape: Shape) -> Any:
     if isinstance(answer, Choice):
         if answer.index not in range(len(offered)):
             raise InvalidConfig(f"{name} has {len(offered)} choices, got index {answer.index}.")

@@ -34,11 +34,11 @@ def split_encoded(text: str) -> list[str | File]:
         escaped = re.match(r".{0,19}\\n", run[0])  # A line break in JSON precedes the digits.
         start = run.start() + (escaped.end() if escaped else 0)
         url = _DATA_URL.search(text, max(end, start - _MAX_PREFIX_CHARS), start)
-        if not (url or _has_signature(_decoded(text[start : run.end()][:_MIN_CHARS]))):
+        if not (url or _has_signature(_decode_base64(text[start : run.end()][:_MIN_CHARS]))):
             continue
         found = _BASE64.match(text, start)
         assert found is not None
-        data = _decoded(found[1] + found[2])
+        data = _decode_base64(found[1] + found[2])
         searched = found.end()
         is_quoted = len(data) < _MIN_OTHER_BYTES and text.startswith(("...", "…"), searched)
         if len(found[0]) >= _MIN_CHARS and not is_quoted and (url or _is_media(data)):
@@ -79,7 +79,7 @@ def with_markers(text: str, is_attached: Callable[[File], bool]) -> list[str | F
     return [*found, "".join(texts)]
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     digits = re.sub(rf"{_LINE_END}|\\", "", text)
     return base64.urlsafe_b64decode(digits[: len(digits) - (len(digits) % 4 == 1)] + "==")
 
@@ -95,7 +95,7 @@ def _is_media(data: bytes) -> bool:
 def is_pixel_array(value: list[Any] | tuple[Any, ...]) -> bool:
     """Return whether a flat or nested list has many items, all of which are byte values."""
     count = brightest = 0
-    for item in _flattened(value):
+    for item in _flatten(value):
         if type(item) is not int or not 0 <= item <= 255:
             return False
         count = count + 1
@@ -103,6 +103,6 @@ def is_pixel_array(value: list[Any] | tuple[Any, ...]) -> bool:
     return count >= _MIN_PIXELS and brightest > 100  # Ratings and percentages are lower.
 
 
-def _flattened(value: list[Any] | tuple[Any, ...]) -> Iterator[object]:
+def _flatten(value: list[Any] | tuple[Any, ...]) -> Iterator[object]:
     for item in value:
-        yield from _flattened(item) if isinstance(item, list | tuple) else [item]
+        yield from _flatten(item) if isinstance(item, list | tuple) else [item]

@@ -20,9 +20,9 @@ from agentraft_ray._values.media_types import (
     MAIL,
     TEXT,
     UNKNOWN,
-    encoding_of,
+    detect_encoding,
+    detect_media_type,
     has_pages,
-    media_type_of,
 )
 from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile, MissingExtra
 
@@ -157,7 +157,7 @@ class File:
     @contextlib.contextmanager
     def _open(self) -> Iterator[IO[bytes]]:
         try:
-            with _stream_of(self._source) as stream:
+            with _open_stream(self._source) as stream:
                 yield stream
         except OSError as error:
             remedy = (
@@ -207,8 +207,8 @@ def read_parts(file: File) -> list[str | MailFile]:
     data = file.read()
     try:
         if is_mail(io.BytesIO(data)):
-            return [_text_of(it) if isinstance(it, Html) else it for it in unpack_mail(data)]
-        return [data.decode(encoding_of(data))]
+            return [_html_to_text(it) if isinstance(it, Html) else it for it in unpack_mail(data)]
+        return [data.decode(detect_encoding(data))]
     except MissingExtra:
         raise
     except UnicodeError as error:
@@ -217,7 +217,7 @@ def read_parts(file: File) -> list[str | MailFile]:
         raise InvalidFile(f"{file!r} is an unreadable mail: {error}. Print it to PDF.") from None
 
 
-def _text_of(html: Html) -> str:
+def _html_to_text(html: Html) -> str:
     with importing_extra("Reading an HTML mail", "files"):
         from agentraft_ray._values.html_text import text_of_html  # noqa: PLC0415
 
@@ -262,7 +262,7 @@ def restored_file(stored: list[Any]) -> File:
 
 def _detect(stream: IO[bytes], name: str) -> str:
     """Return the media type. A mail counts as text if all its parts are text."""
-    media_type = media_type_of(stream, name)
+    media_type = detect_media_type(stream, name)
     if media_type not in (TEXT, UNKNOWN) or not is_mail(stream):
         return media_type
     stream.seek(0)
@@ -283,7 +283,7 @@ def _location_of(text: str) -> str:
     return text
 
 
-def _stream_of(source: str | bytes) -> IO[bytes]:
+def _open_stream(source: str | bytes) -> IO[bytes]:
     if isinstance(source, bytes):
         return io.BytesIO(source)
     if "://" in source:

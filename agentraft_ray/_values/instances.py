@@ -51,7 +51,6 @@ __all__ = [
     "builtin_value",
     "check_model",
     "check_stored_fields",
-    "extended",
     "family_of",
     "fields_declared_by",
     "is_data_class",
@@ -63,6 +62,7 @@ __all__ = [
     "json_value",
     "pydantic_flaw",
     "python_scalar",
+    "rebuild_builtin_subclass",
     "reject_misread",
     "splitter_of",
     "stored_type_of",
@@ -224,7 +224,7 @@ class Family:
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             instance: Any = object.__new__(kind)
             if not fields.keys() >= declared:
-                fields = self._completed(kind, fields, rest[0] if rest else ())
+                fields = self._add_defaults(kind, fields, rest[0] if rest else ())
             if has_only_dict:
                 instance.__dict__.update(fields)
                 return instance
@@ -235,7 +235,7 @@ class Family:
 
         return build
 
-    def _completed(
+    def _add_defaults(
         self, kind: type, fields: dict[str, Any], unset: Iterable[str] = ()
     ) -> dict[str, Any]:
         """Add the defaults of fields that the class gained after the value was stored."""
@@ -258,7 +258,7 @@ class Family:
         """Like `keys`, but with only the JSON name of each field."""
         return self.keys(kind)
 
-    def required(self, kind: type) -> tuple[str, ...]:
+    def required_names(self, kind: type) -> tuple[str, ...]:
         """Return the names of the constructor's required arguments."""
         parameters = inspect.signature(kind).parameters.values()
         return tuple(
@@ -331,7 +331,9 @@ class _Structs(Family):
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             if rest or not fields.keys() >= declared:
                 unset = rest[0] if rest else []
-                fields = self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)
+                fields = self._add_defaults(kind, fields, unset) | dict.fromkeys(
+                    unset, msgspec.UNSET
+                )
             instance = copy.copy(blank)
             if has_dict:
                 vars(instance).update(
@@ -424,7 +426,7 @@ class _Pydantic(Family):
             unset, given, has_extra, private = rest or ((), fields, False, None)
             extra = {}
             if fields.keys() != declared:
-                whole = self._completed(kind, fields, unset)
+                whole = self._add_defaults(kind, fields, unset)
                 fields = {name: value for name, value in whole.items() if name in declared}
                 extra = {name: value for name, value in whole.items() if name not in declared}
                 if extra and not has_extra:
@@ -662,7 +664,7 @@ class _NamedTuples(Family):
 
         def build(fields: dict[str, Any], _: Sequence[Any]) -> Any:
             if fields.keys() != declared:
-                fields = self._completed(kind, fields)
+                fields = self._add_defaults(kind, fields)
                 gone = [
                     (f".{name}", f"{kind.__name__} no longer has this field")
                     for name in fields
@@ -817,7 +819,9 @@ def builtin_value(value: Any) -> Any:
             return kind(iter(value))
 
 
-def extended(kind: Any, content: Any, attributes: Mapping[str, Any] | None = None) -> Any:
+def rebuild_builtin_subclass(
+    kind: Any, content: Any, attributes: Mapping[str, Any] | None = None
+) -> Any:
     """Rebuild an instance of a subclass of a built-in type without calling its constructor."""
     base = builtin_of(kind)
     # OrderedDict stores its order separately from the dict.
@@ -837,7 +841,7 @@ def extended(kind: Any, content: Any, attributes: Mapping[str, Any] | None = Non
 
 @_cached_by_class
 def _can_be_extended(kind: Any) -> bool:
-    """Return whether `extended` can rebuild instances of a class.
+    """Return whether `rebuild_builtin_subclass` can rebuild instances of a class.
 
     It cannot for classes that have slots or are written in C, such as NumPy's numbers.
     """

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "resolved"]
+__all__ = ["Schema", "resolve_reference"]
 
 Schema = Mapping[str, Any]
 
 
-def resolved(reference: str, root: Schema) -> object:
+def resolve_reference(reference: str, root: Schema) -> object:
     """Return the part of `root` that a reference names, or None."""
     found: object = root if reference.partition("/")[0] == "#" else None
     for name in reference.split("/")[1:]:

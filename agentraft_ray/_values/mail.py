@@ -13,7 +13,7 @@ from email.headerregistry import HeaderRegistry
 from email.message import EmailMessage
 from typing import IO, Any, NamedTuple, cast
 
-from agentraft_ray._values.media_types import TEXT, UNKNOWN, encoding_of, media_type_of
+from agentraft_ray._values.media_types import TEXT, UNKNOWN, detect_encoding, detect_media_type
 
 _MAX_HEADER_BYTES = 256 * 1024
 _BOM = b"\xef\xbb\xbf"
@@ -105,7 +105,7 @@ def _parts_of(part: Any) -> Iterator[str | MailFile]:
             yield from _parts_of(inner)
         yield (part.epilogue or "").rstrip()  # In a mailbox, it holds the further messages.
     elif part.declared_type in ("message/rfc822", "message/global", "message/news"):
-        yield from unpack_mail(_forwarded(part))
+        yield from unpack_mail(_forwarded_bytes(part))
     elif not part.get_content_subtype().endswith("-signature"):
         yield from _content_of(part)
     for defect in part.defects:
@@ -113,7 +113,7 @@ def _parts_of(part: Any) -> Iterator[str | MailFile]:
             raise ValueError(f"it is cut off or damaged ({type(defect).__name__})")  # noqa: TRY004
 
 
-def _forwarded(part: _Part) -> bytes:
+def _forwarded_bytes(part: _Part) -> bytes:
     encoding = part.transfer_encoding
     if _UNENCODED[encoding].search(cast("str", part.get_payload())):
         encoding = "8bit"
@@ -124,21 +124,21 @@ def _forwarded(part: _Part) -> bytes:
 def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
     data = cast("bytes", part.get_payload(decode=True))
     name = part.get_filename("")
-    media_type = media_type_of(io.BytesIO(data), name)
+    media_type = detect_media_type(io.BytesIO(data), name)
     yield f"\nAttachment {name}:\n" if name else "\n"
     if name and is_mail(io.BytesIO(data)):
         yield from unpack_mail(data)
     elif media_type == TEXT or (media_type == UNKNOWN and part.get_content_maintype() == "text"):
         is_html = part.get_content_type() == "text/html"
         charset = part.get_content_charset("us-ascii")
-        text = _decoded(data, charset, name or "its text", is_html=is_html)
+        text = _decode_text(data, charset, name or "its text", is_html=is_html)
         yield Html(text) if is_html else text
     else:
         yield MailFile(name or part.get_content_type(), data)
 
 
-def _decoded(data: bytes, charset: str, name: str, *, is_html: bool) -> str:
-    detected = [encoding_of(data)] if charset == "us-ascii" else []
+def _decode_text(data: bytes, charset: str, name: str, *, is_html: bool) -> str:
+    detected = [detect_encoding(data)] if charset == "us-ascii" else []
     if detected and is_html and (meta := _META_CHARSET.search(data)):
         label = meta[1].decode().lower()
         # ISO 2022 has seven bits, so it would also pass as UTF-8.

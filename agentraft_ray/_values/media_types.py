@@ -72,12 +72,12 @@ def type_by_signature(data: bytes) -> str:
     return next((kind for kind, it in _SIGNATURES.items() if re.match(it[1], data, re.DOTALL)), "")
 
 
-def encoding_of(data: bytes) -> str:
+def detect_encoding(data: bytes) -> str:
     """Return the encoding of a text file."""
     return "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
 
 
-def media_type_of(stream: IO[bytes], name: str) -> str:
+def detect_media_type(stream: IO[bytes], name: str) -> str:
     """Return the media type of a seekable stream."""
     stream.seek(0)
     head = stream.read(_HEAD_BYTES)
@@ -89,7 +89,7 @@ def media_type_of(stream: IO[bytes], name: str) -> str:
     if named := type_by_name(name):
         return named if has_pages(named) else UNKNOWN
     try:
-        decoder = codecs.getincrementaldecoder(encoding_of(head))()
+        decoder = codecs.getincrementaldecoder(detect_encoding(head))()
         text = decoder.decode(head, final=len(head) < _HEAD_BYTES)
     except UnicodeError:
         return UNKNOWN

@@ -35,7 +35,7 @@ from agentraft_ray._values.annotations import (
     namespace_of,
     parts_of,
     return_type,
-    unwrapped,
+    unwrap_annotation,
 )
 from agentraft_ray._values.assignment import Assignment
 from agentraft_ray._values.classes import find_similar_classes
@@ -50,7 +50,7 @@ from agentraft_ray._values.instances import (
     json_value,
     stored_type_of,
 )
-from agentraft_ray._values.quoting import escaped, evidence_line, quoted_leaves
+from agentraft_ray._values.quoting import escape_path, evidence_line, quoted_leaves
 from agentraft_ray._values.shapes import Shape, shape_of_type
 from agentraft_ray._values.validation import Source, TypeValidator
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
@@ -149,9 +149,9 @@ class OutputType:
     def validate(self, value: Any, subject: str, source: Source = "new") -> Any:
         """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
         with self._reporting(subject):
-            return self._validated(value, source)
+            return self._validate_with_constraints(value, source)
 
-    def _validated(self, value: Any, source: Source) -> Any:
+    def _validate_with_constraints(self, value: Any, source: Source) -> Any:
         value = self._validator.validate(value, self.annotation, source)
         if source != "stored" and any(hasattr(it, "__pydantic_fields__") for it in self._types):
             check_constraints(value)
@@ -177,7 +177,7 @@ class OutputType:
 
         assignment = Assignment(self._validator, as_json if is_json else self._codec.encode)
         with self._reporting(subject):
-            typed = assignment.typed(value, self.annotation, originals)
+            typed = assignment.convert(value, self.annotation, originals)
             return self._validator.validate(typed, self.annotation, "stored")
 
     @contextlib.contextmanager
@@ -263,7 +263,7 @@ class OutputType:
                 found.append(kind)
             waiting.extend(hints.values())
         while waiting:
-            hint, metadata = unwrapped(waiting.pop())
+            hint, metadata = unwrap_annotation(waiting.pop())
             found += filter(inspect.isfunction, (getattr(one, "func", None) for one in metadata))
             waiting.extend(typing.get_args(hint))
         return found
@@ -283,7 +283,7 @@ class OutputType:
         found: list[tuple[str, object]] = []
         while waiting:
             path, part = waiting.pop()
-            hint, metadata = unwrapped(part)
+            hint, metadata = unwrap_annotation(part)
             found += [(path, item) for item in metadata if not isinstance(item, str | None)]
             waiting += [(f"{path}.{at}", it) for at, it in enumerate(typing.get_args(hint))]
         return found
@@ -361,7 +361,7 @@ class OutputType:
             type(value) is self.annotation and self.annotation in _PLAIN
         ):
             try:
-                value = self._validated(value, source)
+                value = self._validate_with_constraints(value, source)
             except TypeMismatch as mismatch:
                 if self.votes:
                     raise OutputNotEncodable(
@@ -380,7 +380,9 @@ class OutputType:
         """
         data = self._codec.encode(value)
         try:
-            return self._codec.encode(self._validated(self._codec.decode(data), source))
+            return self._codec.encode(
+                self._validate_with_constraints(self._codec.decode(data), source)
+            )
         except TypeMismatch as mismatch:
             flaws = mismatch.flaws
         try:
@@ -602,7 +604,8 @@ def _flaws_with_values(mismatch: TypeMismatch, value: Any) -> tuple[str, ...]:
     flaws = [(place.lstrip("."), problem) for place, problem in mismatch.flaws]
     values = quoted_leaves(value, {place for place, _ in flaws})
     lines = [
-        (place, f"{escaped(place)}: {problem}" if place else problem) for place, problem in flaws
+        (place, f"{escape_path(place)}: {problem}" if place else problem)
+        for place, problem in flaws
     ]
     return tuple(
         evidence_line(line, values[place]) if place in values else line for place, line in lines

@@ -14,17 +14,17 @@ from collections.abc import Container, Iterable
 from typing import Any
 
 from agentraft_ray._util.tracebacks import without_secrets
-from agentraft_ray._util.untrusted_text import written_out
+from agentraft_ray._util.untrusted_text import replace_hidden
 from agentraft_ray._values.content import leaves, render
 
 __all__ = [
     "MASK",
     "MAX_QUOTED_CHARS",
-    "escaped",
+    "escape_path",
     "evidence_line",
     "listing",
     "offending_values",
-    "quoted",
+    "quote_value",
     "quoted_leaves",
 ]
 
@@ -51,7 +51,7 @@ _SECRET = re.compile(
 )
 
 
-def quoted(
+def quote_value(
     value: Any,
     *,
     path: str = "",
@@ -70,9 +70,9 @@ def quoted(
         start: The position of the value in `text`.
         max_chars: The number of characters to keep.
 
-    >>> print(quoted('a "b"'), quoted("abcdef", max_chars=3))
+    >>> print(quote_value('a "b"'), quote_value("abcdef", max_chars=3))
     "a \"b\"" "abc"...
-    >>> print(quoted("hunter2", path="user.password"))
+    >>> print(quote_value("hunter2", path="user.password"))
     [secret]
     """
     whole = value if isinstance(value, str) else " ".join(render(value).split())
@@ -80,8 +80,8 @@ def quoted(
         return MASK
     if isinstance(value, (int, float)) and len(whole) <= max_chars:
         return whole
-    shown = _SECRET.sub(_masked, without_secrets(whole[: max_chars + _CONTEXT_CHARS]))
-    return f'"{_escaped(shown[:max_chars])}"' + ("..." if len(shown) > max_chars else "")
+    shown = _SECRET.sub(_mask_secret, without_secrets(whole[: max_chars + _CONTEXT_CHARS]))
+    return f'"{_escape_text(shown[:max_chars])}"' + ("..." if len(shown) > max_chars else "")
 
 
 def quoted_leaves(value: Any, paths: Container[str]) -> dict[str, str]:
@@ -90,15 +90,15 @@ def quoted_leaves(value: Any, paths: Container[str]) -> dict[str, str]:
     Paths that hold None or a container are omitted.
     """
     return {
-        path: quoted(leaf, path=path)
+        path: quote_value(leaf, path=path)
         for path, leaf in leaves(value)
         if path in paths and leaf is not None
     }
 
 
-def escaped(path: str) -> str:
+def escape_path(path: str) -> str:
     """Truncate and escape a field path, because its keys come from the untrusted output."""
-    return _escaped(_SECRET.sub(_masked, path[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
+    return _escape_text(_SECRET.sub(_mask_secret, path[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
 
 
 def evidence_line(problem: str, quoted_value: str) -> str:
@@ -139,12 +139,12 @@ def _is_within_secret(text: str, start: int) -> bool:
     return False
 
 
-def _masked(found: re.Match[str]) -> str:
+def _mask_secret(found: re.Match[str]) -> str:
     return found[0].removesuffix(found["value"]) + MASK if found["value"] else MASK
 
 
-def _escaped(text: str) -> str:
-    return written_out(
+def _escape_text(text: str) -> str:
+    return replace_hidden(
         json.dumps(text, ensure_ascii=False)[1:-1],
         lambda char, times: json.dumps(char)[1:-1] * times,
     )

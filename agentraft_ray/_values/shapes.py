@@ -119,7 +119,7 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         parts = {name: self.part(name).of_all(cells) for name, cells in columns.items()}
         return replace(self.of(known[0]), parts=self.parts | parts) if known else self
 
-    def omitted(self, record: Mapping[Any, Any]) -> dict[Any, None]:
+    def omitted_fields(self, record: Mapping[Any, Any]) -> dict[Any, None]:
         """Return the optional fields that a record lacks."""
         names = (name for name, part in self.parts.items() if part.empty == "omitted")
         return dict.fromkeys(name for name in names if name not in record)

@@ -41,7 +41,7 @@ from agentraft_ray._values.annotations import (
     has_pydantic_rules,
     is_typed_dict,
     required_keys,
-    unwrapped,
+    unwrap_annotation,
 )
 from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray._values.content import fields_of
@@ -176,12 +176,12 @@ class TypeValidator:
         """Run the outermost checks of an annotation on a typed value, and return their result."""
 
         def compile_checks() -> Converter:
-            kind, metadata = unwrapped(annotation)
+            kind, metadata = unwrap_annotation(annotation)
             if _are_bounds(metadata) and not (is_typed_dict(kind) and self._is_unknown(kind)):
                 return _with_constraints(_anything, metadata)
             return self._with_pydantic(kind, metadata, _anything, parses=False)
 
-        return self._cached(annotation, (), compile_checks)(value)
+        return self._get_or_make_converter(annotation, (), compile_checks)(value)
 
     def field_types(self, kind: type, annotation: Any) -> dict[str, Any]:
         """Return the types of a class's fields, with the type arguments of `annotation`."""
@@ -197,11 +197,15 @@ class TypeValidator:
         not accepted as a number.
         """
         wanted = source or self._source
-        return self._cached(
-            annotation, (is_data, wanted), lambda: self._for(wanted)._compile(annotation, is_data)
+        return self._get_or_make_converter(
+            annotation,
+            (is_data, wanted),
+            lambda: self._with_source(wanted)._compile(annotation, is_data),
         )
 
-    def _cached(self, annotation: Any, variant: object, make: Callable[[], Converter]) -> Converter:
+    def _get_or_make_converter(
+        self, annotation: Any, variant: object, make: Callable[[], Converter]
+    ) -> Converter:
         # Include the repr, because `A | B == B | A` although the order matters here.
         key = (annotation, "" if type(annotation) is type else repr(annotation), variant)
         try:
@@ -212,22 +216,22 @@ class TypeValidator:
             known = self._converters[key] = make()
         return known
 
-    def _for(self, source: Source) -> TypeValidator:
+    def _with_source(self, source: Source) -> TypeValidator:
         """Return a validator with the same cache for values of another source."""
         other = copy.copy(self)
         other._source = source
         return other
 
     def _compile(self, annotation: Any, is_data: bool) -> Converter:
-        kind, metadata = unwrapped(annotation)
+        kind, metadata = unwrap_annotation(annotation)
         own = self._compile_unconstrained(kind, is_data)
         if _are_bounds(metadata) and not self._is_unknown(kind):
             return _with_constraints(own, metadata)
         if self._only_json:
             return TypeValidator(self._types_of)._compile(annotation, is_data)
         if self._source == "stored":
-            return functools.partial(_restored, own)
-        return self._delegated(kind, metadata, own, is_data)
+            return functools.partial(_restore_classes, own)
+        return self._delegate_to_pydantic(kind, metadata, own, is_data)
 
     # --- annotations that pydantic checks ---
 
@@ -247,7 +251,7 @@ class TypeValidator:
         validate = declared_checks().converter(kind, metadata, inner, parses=parses)
         return _with_constraints(validate, [one for one in metadata if type(one) is msgspec.Meta])
 
-    def _delegated(
+    def _delegate_to_pydantic(
         self, kind: Any, metadata: list[Any], own: Converter, is_data: bool
     ) -> Converter:
         convert = self._with_pydantic(kind, metadata, own, parses=True)
@@ -317,8 +321,10 @@ class TypeValidator:
         converters = [
             (self._keys_of(option), self._converter_for(option, is_data)) for option in options
         ]
-        expected = " | ".join(_named(bare(option)) for option in options)
-        accepted = frozenset[type]().union(*(_accepted(converter) for _, converter in converters))
+        expected = " | ".join(_type_name(bare(option)) for option in options)
+        accepted = frozenset[type]().union(
+            *(_accepted_types(converter) for _, converter in converters)
+        )
 
         def validate(value: Any) -> Any:
             if type(value) in accepted:
@@ -343,7 +349,7 @@ class TypeValidator:
             inner = [mismatch for mismatch in flaws if mismatch.flaws[0][0]]
             # A failed check says more than the list of the expected types.
             inner += [one for one in flaws if isinstance(one, FailedCheck)]
-            raise inner[0] if inner else _unexpected(expected, value)
+            raise inner[0] if inner else _type_mismatch(expected, value)
 
         return _accepting(accepted, validate)
 
@@ -357,7 +363,7 @@ class TypeValidator:
     # --- containers ---
 
     def _collection(self, kind: type, inner: Converter) -> Converter:
-        accepted = _accepted(inner)
+        accepted = _accepted_types(inner)
         built = (
             kind
             if kind in _SEQUENCES
@@ -367,8 +373,8 @@ class TypeValidator:
         def validate(value: Any) -> Any:
             if not isinstance(value, kind) or isinstance(value, (str, bytes)):
                 if not isinstance(value, (list, tuple)) or built not in _SEQUENCES:
-                    raise _unexpected(_named(kind), value)
-                return _collected(built, _each(value, inner), kind)
+                    raise _type_mismatch(_type_name(kind), value)
+                return _build_collection(built, _each(value, inner), kind)
             if (
                 inner is _anything
                 or not isinstance(value, _SEQUENCES)
@@ -379,7 +385,7 @@ class TypeValidator:
             return (
                 value
                 if all(map(_same, items, value))
-                else _collected(_factory_like(value), items, kind)
+                else _build_collection(_factory_like(value), items, kind)
             )
 
         return validate
@@ -389,7 +395,7 @@ class TypeValidator:
 
         def validate(value: Any) -> Any:
             if not isinstance(value, (tuple, list)):
-                raise _unexpected("tuple", value)
+                raise _type_mismatch("tuple", value)
             if len(value) != len(converters):
                 raise TypeMismatch(("", f"expected {len(converters)} items, got {len(value)}"))
             items = convert_all(zip(itertools.count(), converters, value, strict=False), _position)
@@ -415,7 +421,7 @@ class TypeValidator:
         def validate(value: Any) -> Any:
             if not isinstance(value, kind):
                 if type(value) is not dict or not issubclass(kind, dict):
-                    raise _unexpected(_named(kind), value)
+                    raise _type_mismatch(_type_name(kind), value)
                 value = kind(value) if kind is not collections.defaultdict else value
             if _accepts_all(convert_key, value) and _accepts_all(convert_item, value.values()):
                 return value
@@ -449,7 +455,7 @@ class TypeValidator:
                     }
                 )
             if not isinstance(value, dict):
-                raise _unexpected(kind.__name__, value)
+                raise _type_mismatch(kind.__name__, value)
             missing = [(f".{name}", IS_MISSING) for name in required if name not in value]
             items = convert_all(
                 ((key, converters.get(key, _anything), item) for key, item in value.items()),
@@ -469,8 +475,10 @@ class TypeValidator:
         assert family is not None
         # pydantic runs the checks of the fields of its own classes.
         is_checked = hasattr(kind, "__pydantic_validator__") or self._is_unknown(kind)
-        for_data = self._for("stored" if is_checked and not self._only_json else "new")
-        for_fields = self._for("stored" if is_checked or self._source == "stored" else "typed")
+        for_data = self._with_source("stored" if is_checked and not self._only_json else "new")
+        for_fields = self._with_source(
+            "stored" if is_checked or self._source == "stored" else "typed"
+        )
         # Compile on first use, because classes may be recursive.
         constructor = functools.cache(lambda: for_data._constructor(kind, parameters))
         fields_by_kind: dict[type, list[tuple[str, frozenset[type], Converter]]] = {}
@@ -484,7 +492,8 @@ class TypeValidator:
                 if name in names
             }
             return [
-                (name, _accepted(converter), converter) for name, converter in converters.items()
+                (name, _accepted_types(converter), converter)
+                for name, converter in converters.items()
             ]
 
         def validate(value: Any) -> Any:
@@ -521,7 +530,7 @@ class TypeValidator:
         if self._is_unknown(kind):
             return self._with_pydantic(kind, (), _anything, parses=True)
         names = family.names(kind)
-        required = family.required(kind)
+        required = family.required_names(kind)
         hints = self._types_of(kind)
         keys = family.json_keys(kind) if self._only_json else family.keys(kind)
         is_positional = issubclass(kind, tuple) or _is_array_like(kind)
@@ -535,7 +544,7 @@ class TypeValidator:
             if is_positional and isinstance(data, (list, tuple)) and len(data) <= len(names):
                 data = dict(zip(names, data, strict=False))
             if not isinstance(data, dict):
-                raise _unexpected(kind.__name__, data)
+                raise _type_mismatch(kind.__name__, data)
             _check_tag(kind, data)
             given = {keys[key]: item for key, item in data.items() if key in keys}
             missing = [(f".{name}", IS_MISSING) for name in required if name not in given]
@@ -554,12 +563,12 @@ class TypeValidator:
         return construct
 
 
-def _collected(build: Callable[[list[Any]], Any], items: list[Any], kind: type) -> Any:
+def _build_collection(build: Callable[[list[Any]], Any], items: list[Any], kind: type) -> Any:
     """Build a collection, or raise TypeMismatch if an item is unhashable or a duplicate."""
     try:
         converted = build(items)
     except TypeError:
-        raise TypeMismatch(("", f"these items cannot be stored in a {_named(kind)}")) from None
+        raise TypeMismatch(("", f"these items cannot be stored in a {_type_name(kind)}")) from None
     if len(converted) != len(items):
         raise TypeMismatch(("", "has duplicate items"))
     return converted
@@ -578,7 +587,7 @@ def _factory_like(container: Any) -> Callable[[Any], Any]:
 def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Converter:
     def construct(data: Any) -> Any:
         if not isinstance(data, dict) and not getattr(kind, "__pydantic_root_model__", False):
-            raise _unexpected(kind.__name__, data)
+            raise _type_mismatch(kind.__name__, data)
         return validate(kind, data)
 
     return construct
@@ -653,19 +662,19 @@ def _accepting(kinds: abc.Iterable[type], validate: Converter) -> Converter:
     return validate
 
 
-def _accepted(validate: Converter) -> frozenset[type]:
+def _accepted_types(validate: Converter) -> frozenset[type]:
     return getattr(validate, "accepted", frozenset())
 
 
 def _accepts_all(validate: Converter, items: abc.Iterable[Any]) -> bool:
-    return validate is _anything or _accepted(validate).issuperset(map(type, items))
+    return validate is _anything or _accepted_types(validate).issuperset(map(type, items))
 
 
 def _anything(value: Any) -> Any:
     return value
 
 
-def _unexpected(expected: str, value: Any) -> TypeMismatch:
+def _type_mismatch(expected: str, value: Any) -> TypeMismatch:
     return TypeMismatch(("", f"expected {expected}, got {type(value).__name__}"))
 
 
@@ -673,10 +682,10 @@ def _or_constant(validate: Converter, constant: Any) -> Converter:
     def lenient(value: Any) -> Any:
         return value if type(value) is type(constant) and value == constant else validate(value)
 
-    return _accepting(_accepted(validate), lenient)
+    return _accepting(_accepted_types(validate), lenient)
 
 
-def _named(kind: Any) -> str:
+def _type_name(kind: Any) -> str:
     return (
         "None"
         if kind in {None, types.NoneType}
@@ -689,7 +698,7 @@ def _whole_number(key: Any) -> int:
     if isinstance(key, str) and key.removeprefix("-").isdecimal():
         return int(key)
     if not isinstance(key, int):
-        raise _unexpected("int", key)
+        raise _type_mismatch("int", key)
     return key
 
 
@@ -699,7 +708,7 @@ def _whole_number(key: Any) -> int:
 def _exactly(only: Any) -> Converter:
     def validate(value: Any) -> Any:
         if value is not only:
-            raise _unexpected(repr(only), value)
+            raise _type_mismatch(repr(only), value)
         return value
 
     return validate
@@ -766,7 +775,7 @@ def _of_data(kind: Any, value: Any) -> Any:
     except (ValueError, TypeError):
         if issubclass(kind, enum.Enum):
             raise _not_among([member.value for member in kind], value) from None
-    raise _unexpected(_named(kind), value)
+    raise _type_mismatch(_type_name(kind), value)
 
 
 def _duration(text: str) -> dt.timedelta:
@@ -807,7 +816,7 @@ def _needs_own_validator(hint: Any) -> bool:
     kind = typing.get_origin(bare(hint)) or bare(hint)
     return (
         (isinstance(kind, type) and (is_typed_dict(kind) or family_of(kind) is not None))
-        or any(type(item) is msgspec.Meta for item in unwrapped(hint)[1])
+        or any(type(item) is msgspec.Meta for item in unwrap_annotation(hint)[1])
         or any(map(_needs_own_validator, typing.get_args(bare(hint))))
     )
 
@@ -819,7 +828,7 @@ def _fits(validate: Converter, value: Any) -> bool:
         return False
 
 
-def _restored(validate: Converter, value: Any) -> Any:
+def _restore_classes(validate: Converter, value: Any) -> Any:
     """Restore the classes in a validator's result, which need not have the annotated type."""
     if isinstance(value, dict | list):
         with contextlib.suppress(TypeMismatch):
@@ -836,14 +845,14 @@ def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Conver
         and (name != "tz" or type(constraint) is msgspec.Meta)
     }
 
-    def bounded(value: Any) -> Any:
+    def validate_with_bounds(value: Any) -> Any:
         value = validate(value)
         flaw = flaw_of(value, bounds)
         if flaw:
             raise FailedCheck(("", flaw))
         return value
 
-    return bounded if bounds else validate
+    return validate_with_bounds if bounds else validate
 
 
 # --- generic classes and class options ---

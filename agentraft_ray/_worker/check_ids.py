@@ -142,7 +142,9 @@ class _Description:
             for code in output.validating_code
         ]
         for name, constraint in output.constraints:
-            found.append((name, type(constraint).__name__, self._named(_fields_of(constraint))))
+            found.append(
+                (name, type(constraint).__name__, self._describe_by_name(_fields_of(constraint)))
+            )
         return sorted(found, key=ascii)
 
     def _validators(self, kind: type) -> object:
@@ -160,7 +162,7 @@ class _Description:
             (name, getattr(info, "fields", ()), getattr(info, "mode", ""))
             for name, info in infos.items()
         ]
-        return sorted(targets), self._methods(_reached(kind, [*infos, *_POST_INITS]))
+        return sorted(targets), self._methods(_reachable_methods(kind, [*infos, *_POST_INITS]))
 
     def _value(self, value: object) -> object:
         """Describe an immutable value or a function. Return None for anything else."""
@@ -190,20 +192,20 @@ class _Description:
         if is_own or isinstance(value, partial) or inspect.isroutine(value):
             return self._callable(value)
         if _is_frozen(type(value)) and not is_library(type(value).__module__):
-            return self._named(_fields_of(value))
+            return self._describe_by_name(_fields_of(value))
         return None
 
-    def _named(self, values: dict[str, object]) -> list[object]:
+    def _describe_by_name(self, values: dict[str, object]) -> list[object]:
         described = [(name, self._value(values[name])) for name in sorted(values)]
         return [pair for pair in described if pair[1] is not None]
 
     def _callable(self, function: object) -> object:
         if isinstance(function, partial):
-            bound = self._value(function.args), self._named(function.keywords)
+            bound = self._value(function.args), self._describe_by_name(function.keywords)
             return self._callable(function.func), bound
         if inspect.isfunction(function) and _is_own(function):
             attributes = _without(vars(function), assigned_names(function.__code__))
-            values = self._named(attributes | bound_values(function))
+            values = self._describe_by_name(attributes | bound_values(function))
             return definition_digest(function.__code__), values
         if inspect.ismethod(function) and not is_library(_kind_of(function.__self__).__module__):
             return self._instance(function.__self__, [function.__name__])
@@ -218,7 +220,7 @@ class _Description:
     def _instance(self, instance: object, entries: Iterable[str]) -> object:
         """Describe the methods that `entries` reach, and the fields that are not state."""
         kind = _kind_of(instance)
-        methods = _reached(kind, entries)
+        methods = _reachable_methods(kind, entries)
         constructors = [
             function
             for name in _CONSTRUCTORS
@@ -231,7 +233,7 @@ class _Description:
         state = _assigned_by(methods) | (_assigned_by(others) - _named_by(methods))
         # The identity of a built-in base class has its settings, without keys and local paths.
         state |= _assigned_by(it for it in constructors if not _is_own(it))
-        fields = self._named(_without(_fields_of(instance), state))
+        fields = self._describe_by_name(_without(_fields_of(instance), state))
         return self._methods([*methods, *constructors]), fields
 
     def _methods(self, functions: Iterable[FunctionType]) -> list[object]:
@@ -298,7 +300,7 @@ def _definitions(kind: type, name: str) -> Iterator[FunctionType]:
             yield member if inspect.isfunction(member) else inspect.unwrap(member)
 
 
-def _reached(kind: type, entries: Iterable[str]) -> list[FunctionType]:
+def _reachable_methods(kind: type, entries: Iterable[str]) -> list[FunctionType]:
     """Return the methods with these names, and the methods that they name in turn."""
     found: list[FunctionType] = []
     waiting = set(entries)

@@ -112,7 +112,7 @@ class ChildRequest:
             experiment=self.experiment,
         )
 
-    def limited(self, plan: Plan, spent: Cost) -> Plan:
+    def apply_budget(self, plan: Plan, spent: Cost) -> Plan:
         """Return a plan that allows the budget on top of the cost already `spent`."""
         limits = _limits(self.budget, spent)
         return plan if limits is None else plan.within(budget_spec(limits))
@@ -216,7 +216,7 @@ class _Wrapped:
         finally:
             self.users -= 1
 
-    def use_for(self, task: asyncio.Future[Any]) -> None:
+    def use_until_done(self, task: asyncio.Future[Any]) -> None:
         self.users += 1
         task.add_done_callback(self._release)
 
@@ -254,7 +254,7 @@ class ChildRuns:
         Raises:
             RunNotFound: The earlier child was never created.
         """
-        with self._wrapped(child.pipeline).in_use() as wrapped:
+        with self._get_coordinator(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs = coordinator.client.logs
             call = coordinator.connection.call
@@ -278,7 +278,7 @@ class ChildRuns:
         In a batch, `on_overload` is called when a call of the child was refused or has timed out.
         If this call is cancelled, the child continues. See `stop_children`.
         """
-        with self._wrapped(child.pipeline).in_use() as wrapped:
+        with self._get_coordinator(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             if child.replaced or child.has_extras:
                 await coordinator.connection.call(_admit(coordinator, child))
@@ -304,13 +304,13 @@ class ChildRuns:
             RunNotFound: The run does not exist.
             RunExpired: Its log has expired.
         """
-        with self._wrapped(self._parent).in_use() as wrapped:
+        with self._get_coordinator(self._parent).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 
     async def use_logs(self, work: Callable[[RunLogs], Coroutine[Any, Any, T]]) -> T:
         """Call `work` with the logs of the store, on the event loop that serves them."""
-        with self._wrapped(self._parent).in_use() as wrapped:
+        with self._get_coordinator(self._parent).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(work(coordinator.client.logs))
 
@@ -332,7 +332,7 @@ class ChildRuns:
             driving = _drive_or_wait(coordinator, child, mode)
             work = self._running[run_id] = asyncio.ensure_future(driving)
             work.add_done_callback(lambda done: self._forget(run_id, done))
-        wrapped.use_for(work)
+        wrapped.use_until_done(work)
         with waits_for_run(), coordinator.connection.notices.listening(on_notice, run_id):
             return await asyncio.shield(work)
 
@@ -348,7 +348,7 @@ class ChildRuns:
         for wrapped in coordinators.values():
             await wrapped.close()
 
-    def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
+    def _get_coordinator(self, pipeline: Pipeline) -> _Wrapped:
         """Return a pipeline's cached coordinator. Creating one may evict idle coordinators."""
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
@@ -395,7 +395,7 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
     compiled = coordinator.compiled
     if await logs.store.meta(child.run_id) is not None:
         return
-    plan = child.limited(compiled.plan, FREE)
+    plan = child.apply_budget(compiled.plan, FREE)
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
     if decisions or child.has_extras:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)

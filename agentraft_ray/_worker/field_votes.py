@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._protocol.messages import FieldCount
 from agentraft_ray._protocol.plan import Stage
-from agentraft_ray._protocol.records import FieldTally, abbreviated
+from agentraft_ray._protocol.records import FieldTally, abbreviate
 from agentraft_ray._protocol.votes import standing
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.agreement import BLANK, Comparer, Node
@@ -24,7 +24,7 @@ from agentraft_ray._values.disputes import Dispute, Draft, path_text
 from agentraft_ray._values.instances import with_changes
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import StepFunction
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.pipeline import Task
 
 __all__ = ["Ballots", "count_fields"]
@@ -70,7 +70,9 @@ def _count(
     if not merger.disputes:
         try:
             originals = [node.value for node in (votes[closest], *votes.values())]
-            data = _encoded(merger.build(merged, keeps_classes=True), originals, step.output_type)
+            data = _encode_merged(
+                merger.build(merged, keeps_classes=True), originals, step.output_type
+            )
             output = step.output_type.decode(data, is_new=True)
             step.output_type.check_schema(output)
         except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
@@ -96,7 +98,7 @@ def _count(
     )
 
 
-def _encoded(merged: Any, samples: Sequence[Any], declared: OutputType) -> bytes:
+def _encode_merged(merged: Any, samples: Sequence[Any], declared: OutputType) -> bytes:
     output = declared.assign(merged, "the output", samples, is_json=False)
     if not is_same_value(output, merged):
         raise ValueError("a computed field contradicts the voters")
@@ -104,7 +106,7 @@ def _encoded(merged: Any, samples: Sequence[Any], declared: OutputType) -> bytes
 
 
 def _problem(summary: str, error: Exception) -> str:
-    return abbreviated(f"{summary}: {described(error)}", _MAX_PROBLEM_CHARS)
+    return abbreviate(f"{summary}: {describe_for_log(error)}", _MAX_PROBLEM_CHARS)
 
 
 class _Place(NamedTuple):
@@ -218,14 +220,14 @@ class _Merger:
         values = tuple(node.value for node in nodes)
         self.disputes.append(Dispute(place.path, values, voters, is_optional))
         if any(type(value) is str for value in values):
-            self.texts[abbreviated(path_text(place.column))] += place.share
+            self.texts[abbreviate(path_text(place.column))] += place.share
         return next(node for node in (*nodes, *votes.values()) if node is not BLANK)
 
     def _tally(
         self, place: _Place, groups: list[list[int]], *, is_agreed: bool
     ) -> tuple[tuple[str, ...], ...]:
         voters = tuple(tuple(self._names[number] for number in group) for group in groups)
-        self._tallies.append(FieldTally(abbreviated(path_text(place.path)), voters, is_agreed))
+        self._tallies.append(FieldTally(abbreviate(path_text(place.path)), voters, is_agreed))
         return voters
 
     def build(self, merged: Node | _Merged, *, keeps_classes: bool) -> Any:

@@ -9,7 +9,7 @@ from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.failures import explicit_causes
-from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict, describe_for_log
 from agentraft_ray.errors import ActionBlocked, AgentRaftError, OutputNotEncodable, OutputRejected
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 
@@ -43,21 +43,21 @@ def rejection_in(
     for cause in causes:
         if isinstance(cause, OutputRejected):
             # A replayed exception lacks the fields that were too large to record.
-            return _encoded(getattr(cause, "output", None)), _verdict(
+            return _encode_if_possible(getattr(cause, "output", None)), _verdict(
                 ErrorType(cause.error_type),
                 getattr(cause, "hint", str(cause)),
                 str(cause),
                 getattr(cause, "blame", None),
             )
     if blocked := next((cause for cause in causes if isinstance(cause, ActionBlocked)), None):
-        return _NO_OUTPUT, _verdict(ErrorType.SCOPE_CREEP, str(blocked), described(error))
+        return _NO_OUTPUT, _verdict(ErrorType.SCOPE_CREEP, str(blocked), describe_for_log(error))
     found = _parse_error(causes, follows_reply=reply is not None) if has_generated else None
     if found is None:
         return None
     # Grounding recognizes the first words, so the quoted values do not become sources.
     hint = f"The output does not have the required form. {brief(found, MAX_HINT_CHARS)}"
-    output = _NO_OUTPUT if reply is None else _encoded(decode_output(reply))
-    return output, _verdict(ErrorType.FORMAT, without_secrets(hint), described(error))
+    output = _NO_OUTPUT if reply is None else _encode_if_possible(decode_output(reply))
+    return output, _verdict(ErrorType.FORMAT, without_secrets(hint), describe_for_log(error))
 
 
 def is_incomplete(error: BaseException) -> bool:
@@ -89,7 +89,7 @@ def _verdict(
     return checked_verdict(verdict, STEP_VERIFIER)
 
 
-def _encoded(output: object) -> bytes:
+def _encode_if_possible(output: object) -> bytes:
     try:
         return encode_output(output)
     except OutputNotEncodable:

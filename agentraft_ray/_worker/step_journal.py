@@ -309,11 +309,11 @@ class StepJournal:
         given = without_contexts(bind_to(function.signature, args, kwargs))
         tool = self._tool_calls.pop((parent, declared), None)
         if tool and tool.parameters is not None:
-            injected = function.injected(tool.parameters) - tool.arguments.keys()
+            injected = function.injected_parameters(tool.parameters) - tool.arguments.keys()
             given = self._without(injected, given, declared)
         # Copy the arguments, so that the caller cannot change them after the rules run.
         arguments = snapshot(given, declared.defaults)
-        args, kwargs = function.replaced(args, kwargs, arguments)
+        args, kwargs = function.replace_arguments(args, kwargs, arguments)
         identity = self._identity(parent, declared, function, tool.arguments if tool else arguments)
         checked = {**declared.defaults, **arguments}
         spec = CallSpec(
@@ -637,7 +637,7 @@ class StepJournal:
 
     def _start(self, kind: Callable[..., StepCall], scope: Scope, spec: CallSpec) -> Any:
         execution = self.execution
-        if execution.is_closed and not any(outer.is_effect for outer in scope.lineage()):
+        if execution.is_closed and not any(outer.is_effect for outer in scope.with_ancestors()):
             raise AttemptOver
         caller = running_step.get()
         # A question asked through the parent's context would hang both runs.
@@ -705,10 +705,10 @@ class _QuestionCall(StepCall):
     async def _ask(self) -> CallOutcome:
         answer = await self._valid_answer()
         outcome = CallOutcome(encode_output(answer))
-        await self.execution.deliver(self.scope, await self._answered(answer, outcome))
+        await self.execution.deliver(self.scope, await self._answer_event(answer, outcome))
         return outcome
 
-    async def _answered(self, answer: str, outcome: CallOutcome) -> CallEvent:
+    async def _answer_event(self, answer: str, outcome: CallOutcome) -> CallEvent:
         trace = self.spec.trace
         if trace is not None and self.details is not None and answer != self._question.default:
             arguments = encode_arguments(
@@ -720,16 +720,16 @@ class _QuestionCall(StepCall):
     async def _valid_answer(self) -> str:
         """Return the first valid answer, repeating the question after each invalid one."""
 
-        def checked(answer: str) -> str:
+        def check_answer(answer: str) -> str:
             if self._form is not None:
                 self._form.read(answer)
             return answer
 
-        def renamed(question_id: bytes) -> None:
+        def set_id(question_id: bytes) -> None:
             self.id = question_id
 
         return await self.execution.valid_answer(
-            self.scope, self.id, self._question, checked, renamed
+            self.scope, self.id, self._question, check_answer, set_id
         )
 
 
@@ -744,7 +744,7 @@ class _ApprovalCall(_QuestionCall):
         self._call = call
         self._gate = gate
 
-    async def _answered(self, answer: str, outcome: CallOutcome) -> CallEvent:
+    async def _answer_event(self, answer: str, outcome: CallOutcome) -> CallEvent:
         if answer != "no":
             return self.event("ended", outcome)
         call = self._call

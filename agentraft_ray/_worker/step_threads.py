@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from agentraft_ray._providers.limited_calls import is_batch
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["StepThreads"]
@@ -49,7 +49,7 @@ class _Call:
         elif isinstance(error, Exception) and not isinstance(error, StopIteration):
             self.done.set_exception(error)
         else:  # Raising this exception on the event loop would stop the loop.
-            self.done.set_exception(RuntimeError(f"the step raised {described(error)}"))
+            self.done.set_exception(RuntimeError(f"the step raised {describe_for_log(error)}"))
 
 
 class StepThreads:

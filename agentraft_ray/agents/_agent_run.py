@@ -23,7 +23,7 @@ from pydantic_core import to_jsonable_python
 from agentraft_ray._prompts.inputs import with_loaded_files
 from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.content import files_in, texts_in
@@ -37,7 +37,7 @@ from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
-from agentraft_ray.agents._arguments import by_name, normalized
+from agentraft_ray.agents._arguments import by_name, normalize_arguments
 from agentraft_ray.agents._mcp import run_with_mcp_rules
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
@@ -115,18 +115,18 @@ class AgentToolCall:
     @property
     def normalized(self) -> dict[str, Any]:
         """The arguments by name, in the form that equal calls share, with their defaults."""
-        return {**self.defaults, **by_name(normalized(self.arguments, self.schema))}
+        return {**self.defaults, **by_name(normalize_arguments(self.arguments, self.schema))}
 
     def identifying(self) -> Mapping[str, Any]:
         """Return the arguments that identify the call as an effect."""
         given = self.normalized
-        received = self.received()
+        received = self.received_arguments()
         if given and len(received) == 1 and received.keys().isdisjoint(given):
             # PydanticAI offers the fields of a function's only parameter to the model.
-            given = dict.fromkeys(received, normalized(self.arguments, self.schema))
+            given = dict.fromkeys(received, normalize_arguments(self.arguments, self.schema))
         return by_name(spelled_like(given, received))
 
-    def received(self) -> Mapping[str, Any]:
+    def received_arguments(self) -> Mapping[str, Any]:
         """Return the arguments as the tool's function receives them, by which rules find a call."""
         if self.validated is not None:
             return self.validated
@@ -195,7 +195,7 @@ class AgentRun:
     @property
     def is_main(self) -> bool:
         """Whether the calling code belongs to the agent itself, and not to a tool or guardrail."""
-        return self._auxiliary.isdisjoint(self.journal.scope.lineage())
+        return self._auxiliary.isdisjoint(self.journal.scope.with_ancestors())
 
     @property
     def records_tools(self) -> bool:
@@ -221,11 +221,11 @@ class AgentRun:
         """Note that the model calls in a scope are not the agent's own, so they get no hints."""
         self._auxiliary.add(scope)
 
-    async def prepared(self, prompt: Any) -> Any:
+    async def prepare_prompt(self, prompt: Any) -> Any:
         """Return a prompt with the content of its files, and with any hint."""
-        return await self._hinted(await with_loaded_files(prompt, self.ctx))
+        return await self._add_hint(await with_loaded_files(prompt, self.ctx))
 
-    async def _hinted(self, prompt: Any) -> Any:
+    async def _add_hint(self, prompt: Any) -> Any:
         """Add the hint and the step's effects to a prompt, if the model's requests bypass HTTP.
 
         Such a model cannot be replayed, so its conversation starts again.
@@ -266,7 +266,7 @@ class AgentRun:
         text = f"May the agent call {name} with {as_json(by_name(arguments))}?"
         call = TraceSpec("effect", label(name), lambda: by_name(arguments))
         answer = self.journal.question(self.journal.scope, text, ("yes", "no"), approves=call)
-        return bool(await awaited(answer) == "yes")
+        return bool(await maybe_await(answer) == "yes")
 
     async def run_tool(self, call: AgentToolCall, work: Work) -> Any:
         """Return the result of a tool call, from the journal or from `work`.
@@ -320,7 +320,7 @@ class AgentRun:
         if call.validated is not None:  # A hook may have changed the arguments.
             given = to_jsonable_python(call.validated, fallback=str)
             arguments = replace(call, arguments=given).normalized
-        receipt = await awaited(self.journal.perform(declared, (), arguments))
+        receipt = await maybe_await(self.journal.perform(declared, (), arguments))
         if results:
             return results[-1]
         return LOST_RESULT if receipt is None else self.codec.unpack(receipt, call.view)
@@ -343,7 +343,7 @@ class AgentRun:
             work = await self._run_again(call, body, work, passthrough)
             scope.is_generated = body.is_generated
 
-        async def packed() -> Any:
+        async def run_and_pack() -> Any:
             result = self.codec.pack(await work(), call.view)
             if call.is_for_model and not is_effect and _has_file(shown_part(result)):
                 self.reject(
@@ -358,14 +358,14 @@ class AgentRun:
             label(call.name),
             lambda: by_name(call.arguments),
             shown_part,
-            call.received,
+            call.received_arguments,
             agent=agent,
             body=b"" if body is None else body.path,
         )
         # An effect adds itself to the trace.
         spec = CallSpec(
             name=trace.name,
-            fn=packed,
+            fn=run_and_pack,
             passthrough=passthrough,
             trace=None if is_effect else trace,
             began=began,
@@ -382,7 +382,7 @@ class AgentRun:
 
     def check_runs_again(self, name: str) -> None:
         """Fail the step if a replay would skip the stateful tool or node that is starting."""
-        for scope in self.journal.scope.lineage():
+        for scope in self.journal.scope.with_ancestors():
             if outer := self._replayed_whole.get(scope):
                 self.reject(
                     f"stateful must list {outer!r} too, because it runs {name!r}, which changes "

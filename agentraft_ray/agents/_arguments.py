@@ -12,9 +12,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from agentraft_ray._values.json_schema import Schema, resolved
+from agentraft_ray._values.json_schema import Schema, resolve_reference
 
-__all__ = ["by_name", "normalized"]
+__all__ = ["by_name", "normalize_arguments"]
 
 _MAX_DEPTH = 64
 _TYPES = {
@@ -51,7 +51,7 @@ def by_name(arguments: Any) -> Mapping[str, Any]:
     )
 
 
-def normalized(arguments: Any, schema: Schema) -> Any:
+def normalize_arguments(arguments: Any, schema: Schema) -> Any:
     """Convert arguments to their declared types, and drop defaults and undeclared keys.
 
     Ambiguous values are left unchanged.
@@ -82,7 +82,7 @@ def _options(schema: Any, root: Schema, followed: tuple[str, ...] = ()) -> list[
     if not isinstance(schema, Mapping) or schema.get("$ref") in followed:
         return [{}]
     if isinstance(reference := schema.get("$ref"), str):
-        return _options(resolved(reference, root), root, (*followed, reference))
+        return _options(resolve_reference(reference, root), root, (*followed, reference))
     if "allOf" in schema:
         return (
             _options(schema["allOf"][0], root, followed)

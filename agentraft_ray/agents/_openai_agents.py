@@ -40,7 +40,7 @@ from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
@@ -175,12 +175,12 @@ def openai_agents(
         own_config = replace(
             config,
             group_id=config.group_id or ctx.run_id,
-            input_guardrails=run.separated(config.input_guardrails or ()),
+            input_guardrails=run.isolate_guardrails(config.input_guardrails or ()),
             model=_voter(config.model or agent.model, ctx.voter) if ctx.voter else config.model,
         )
         start = agent
         if agent.input_guardrails:
-            start = agent.clone(input_guardrails=run.separated(agent.input_guardrails))
+            start = agent.clone(input_guardrails=run.isolate_guardrails(agent.input_guardrails))
         run_once = functools.partial(
             _run_once,
             on_stream,
@@ -196,7 +196,7 @@ def openai_agents(
         )
         with _final_errors(run):
             async with contextlib.aclosing(run.servers):
-                items = _input(await run.prepared(await awaited(prompt(ctx))))
+                items = _input(await run.prepare_prompt(await maybe_await(prompt(ctx))))
                 result = await run_once(items, context=make_context(ctx))
                 while result.interruptions:
                     result = await run_once(await run.decide_approvals(result))
@@ -239,14 +239,14 @@ class _Run(AgentRun):
                 self.approved.add((call.qualified_name, call.call_id))
         return state
 
-    def separated(self, guardrails: Collection[Any]) -> list[Any]:
+    def isolate_guardrails(self, guardrails: Collection[Any]) -> list[Any]:
         """Return copies of input guardrails whose model calls are not the agent's own."""
 
         def copy_of(guardrail: Any) -> Any:
             async def check(*arguments: Any) -> Any:
                 scope = self.auxiliary_scope(b"guardrail", guardrail.get_name().encode())
                 with assigned(current_scope, scope):
-                    return await awaited(guardrail.guardrail_function(*arguments))
+                    return await maybe_await(guardrail.guardrail_function(*arguments))
 
             return replace(guardrail, guardrail_function=check, name=guardrail.get_name())
 
@@ -265,7 +265,7 @@ class _Run(AgentRun):
 
         async def report_timeout(context: ToolContext[Any], error: Exception) -> NoReturn:
             describe = tool.timeout_error_function or (lambda *_: error)
-            raise ToolFailed(str(await awaited(describe(context, error)))) from error
+            raise ToolFailed(str(await maybe_await(describe(context, error)))) from error
 
         raising = set_function_tool_failure_error_function(copy.copy(tool), report)
         raising.timeout_error_function = report_timeout
@@ -311,9 +311,9 @@ class _Run(AgentRun):
             # Like the SDK, do not trust a decision on arguments that validation will change.
             received = AgentToolCall(
                 name, arguments, tool.params_json_schema, tool, _view
-            ).received()
+            ).received_arguments()
             is_changed = is_local(tool) and received != arguments
-            return is_changed or await awaited(tool.needs_approval(context, arguments, call_id))
+            return is_changed or await maybe_await(tool.needs_approval(context, arguments, call_id))
 
         recorded = copy.copy(tool)
         recorded.needs_approval = (
@@ -436,7 +436,7 @@ async def _run_once(on_stream: Callable[..., object] | None, *args: Any, **optio
     result = Runner.run_streamed(*args, **options)
     try:
         async for event in result.stream_events():
-            await awaited(on_stream(event))
+            await maybe_await(on_stream(event))
     except BaseException:
         result.cancel()
         raise

@@ -44,7 +44,7 @@ from pydantic_core import to_jsonable_python
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._providers.registry import split_model
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
@@ -185,7 +185,7 @@ def pydantic_ai(
                 hooks = [other.root_capability, _Hooks(run, asks_human=asks)]
                 overrides.enter_context(other.override(capabilities=hooks))
             result = await agent.run(
-                _user_prompt(await run.prepared(await awaited(prompt(ctx)))),
+                _user_prompt(await run.prepare_prompt(await maybe_await(prompt(ctx)))),
                 deps=make_deps(ctx),
                 message_history=history,
                 conversation_id=None if history else _conversation_id(ctx),
@@ -448,7 +448,9 @@ async def _load_history(source: _History | None, ctx: StepContext) -> _Messages 
         return copy.deepcopy(source)
 
     async def load() -> Any:
-        return ModelMessagesTypeAdapter.dump_python(list(await awaited(source(ctx))), mode="json")
+        return ModelMessagesTypeAdapter.dump_python(
+            list(await maybe_await(source(ctx))), mode="json"
+        )
 
     history: _Messages = ModelMessagesTypeAdapter.validate_python(
         await ctx.call(load, name="message history")

@@ -41,7 +41,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
 from agentraft_ray._providers.responses.converse import text_of
-from agentraft_ray._util.blocking import awaited, user_threads
+from agentraft_ray._util.blocking import maybe_await, user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
@@ -144,7 +144,7 @@ def strands(
             with run.checking():
                 hooks.attach(agent)
             agent.model = _voter_model(agent.model, ctx.voter)
-            content = _content(await run.prepared(await awaited(prompt(ctx))))
+            content = _content(await run.prepare_prompt(await maybe_await(prompt(ctx))))
             state = dict(make_state(ctx) or {})
             while True:
                 result = await _invoke(agent, content, state, structured_output_model, limits)

@@ -6,7 +6,7 @@ import time
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NotRequired, TypedDict
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._util.display import cost_text, duration_text, html_facts
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray.checkpoint._batches.jobs import JobState
@@ -62,7 +62,7 @@ def error_cause(error: AgentRaftError) -> Cause:
 
 def shorten(text: str) -> str:
     """Return plain text that is short enough to store in an entry."""
-    return abbreviated(plain_text(text), _MAX_TEXT_CHARS)
+    return abbreviate(plain_text(text), _MAX_TEXT_CHARS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,7 +34,7 @@ class StepHealth:
     def start(self, permit: LocalPermit) -> None:
         """Record the first attempt of a run.
 
-        Retries take no turn, because the hard runs that a breaker has held continue together.
+        Retries take no turn, because the hard runs that a breaker has stopped continue together.
         """
         if not self._policy.counts_runs:
             return

@@ -125,7 +125,7 @@ class NoCipher:
             head: The head hash of the preceding records, or None to skip that check.
         """
         if is_encrypted(data):
-            raise _corrupted(run_id, index, _KEYLESS)
+            raise _corruption_error(run_id, index, _KEYLESS)
         return data
 
     def blob_name(self, digest: bytes) -> bytes:
@@ -155,7 +155,7 @@ class NoCipher:
             data: The blob as it was stored.
         """
         if data[:1] == _MARKS[0]:
-            raise _corrupted(run_id, None, _KEYLESS)
+            raise _corruption_error(run_id, None, _KEYLESS)
         return data
 
 
@@ -231,7 +231,7 @@ class EncryptingCipher:
             and head is not None
             and data[_HEADER_BYTES : _HEADER_BYTES + len(head)] != head
         ):
-            raise _corrupted(
+            raise _corruption_error(
                 run_id,
                 index,
                 "does not follow the records before it. It belongs to another log, or an earlier "
@@ -286,7 +286,7 @@ class EncryptingCipher:
         mark = _MARK if index is None else _RECORD_MARK
         start = _HEADER_BYTES + (0 if index is None else len(GENESIS))
         if len(data) < start + _TAG_BYTES or data[0] != mark:
-            raise _corrupted(
+            raise _corruption_error(
                 run_id,
                 index,
                 "is not encrypted, but the store was opened with a key. Open the store without a "
@@ -294,7 +294,7 @@ class EncryptingCipher:
             )
         numbers = [number for number, key_id in enumerate(self._ids) if key_id == data[1]]
         if not numbers:
-            raise _corrupted(
+            raise _corruption_error(
                 run_id,
                 index,
                 f"was encrypted with a key that was not provided (key id {data[1]}). Add that key "
@@ -307,7 +307,7 @@ class EncryptingCipher:
                 )
             except InvalidTag:
                 continue
-        raise _corrupted(
+        raise _corruption_error(
             run_id,
             index,
             "cannot be decrypted. It was modified or moved, or the key is wrong.",
@@ -317,10 +317,10 @@ class EncryptingCipher:
 def configured_cipher() -> Cipher:
     """Return the cipher for the key in the environment, or else in the settings files."""
     key = read_settings(["encryption_key"]).get("encryption_key")
-    return cipher_for(None if key is None else str(key.value))
+    return cipher_from_key(None if key is None else str(key.value))
 
 
-def cipher_for(key: bytes | str | None) -> Cipher:
+def cipher_from_key(key: bytes | str | None) -> Cipher:
     """Return the cipher for a key, or `NoCipher` for None."""
     return NoCipher() if key is None else EncryptingCipher(key)
 
@@ -371,6 +371,6 @@ def _import_aesgcm() -> Callable[[bytes], AESGCM]:
     return AESGCM
 
 
-def _corrupted(run_id: str, index: int | None, subject: str) -> LogCorrupted:
+def _corruption_error(run_id: str, index: int | None, subject: str) -> LogCorrupted:
     location = "a blob" if index is None else f"record {index}"
     return LogCorrupted(f"{location} of run {run_id!r} {subject}", run_id=run_id, index=index)

@@ -21,8 +21,8 @@ class Retention(NamedTuple):
     Attributes:
         log_s: How long the log is kept, in the store or in the archive.
         id_s: How long the id stays reserved. It is at least `log_s`.
-        holders: The runs whose lineages or batch rows need this run. A run with holders has no
-            automatic expiry. A sweep deletes the run when no holder remains.
+        holders: The runs whose lineages or batch rows need this run. A run with holders is
+            retained: it has no automatic expiry, and a sweep deletes it when no holder remains.
     """
 
     log_s: float
@@ -42,7 +42,7 @@ class Retention(NamedTuple):
         log_ms, id_ms, *holders = data.decode().split()
         return cls(int(log_ms) / 1000, int(id_ms) / 1000, tuple(holders))
 
-    def held_by(self, holder: str) -> Retention:
+    def with_holder(self, holder: str) -> Retention:
         """Return the retention of a derived run that `holder` needs."""
         return self._replace(holders=tuple(sorted({*self.holders} - {OWN_ROW} | {holder})))
 

@@ -70,7 +70,7 @@ __all__ = [
     "StoreMemory",
     "check_entries",
     "in_round_trips",
-    "revoked",
+    "revoked_lease_error",
 ]
 
 MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
@@ -957,7 +957,7 @@ def check_entries(entries: Sequence[AppendEntry]) -> None:
         )
 
 
-def revoked(owner: str) -> OwnershipLost:
+def revoked_lease_error(owner: str) -> OwnershipLost:
     """Return the error for an attempt to renew a revoked lease."""
     return OwnershipLost(
         f"The lease of coordinator {owner} was revoked, so it must stop. Other coordinators "

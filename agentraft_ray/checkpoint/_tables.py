@@ -51,8 +51,8 @@ class TableReply(NamedTuple):
     """The outcome of a `TableChange`.
 
     Attributes:
-        is_applied: Whether all conditions held. It may be False for a change that was applied, and
-            then sent again because the reply was lost.
+        is_applied: Whether all conditions were met. It may be False for a change that was applied,
+            and then sent again because the reply was lost.
         version: The version of the table afterwards.
         journal: The journal of the table afterwards.
     """

@@ -437,10 +437,10 @@ class EmbeddedServer:
             os.close(fd)
 
     def _is_deleted(self) -> bool:
-        if self._users_fd is None or (held := os.fstat(self._users_fd)).st_nlink:
+        if self._users_fd is None or (opened := os.fstat(self._users_fd)).st_nlink:
             return False
         try:  # A file system may not count links.
-            return not os.path.samestat(held, (self.directory / "users.lock").stat())
+            return not os.path.samestat(opened, (self.directory / "users.lock").stat())
         except FileNotFoundError:
             return True
 

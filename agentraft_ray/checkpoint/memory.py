@@ -40,7 +40,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunPlace,
     RunStatus,
     check_entries,
-    revoked,
+    revoked_lease_error,
 )
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
 from agentraft_ray.errors import StoreError
@@ -489,7 +489,7 @@ class LogTable:
             ttl_s: The lease duration in seconds, measured on the server's clock.
         """
         if self.revoked.get(owner, 0.0) > self.clock():
-            raise revoked(owner)
+            raise revoked_lease_error(owner)
         self.leases[owner] = self.clock() + ttl_s
 
     def release_lease(self, owner: str) -> None:
@@ -877,7 +877,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             row = self.table.runs.get(run_id)
             if row is not None and row.status != "finished":
-                row.retention = row.retention.held_by(run_id)
+                row.retention = row.retention.with_holder(run_id)
                 self._schedule_sweep(run_id, row.retention.log_s)
 
     def _schedule_sweep(self, name: str, delay_s: float) -> None:

@@ -61,7 +61,7 @@ class Offer:
 
         is_disagreement = wait.cause == "disagreement"
         poll = state.of(wait.step).poll
-        count = state.disputed(wait.step) if is_disagreement else None
+        count = state.disputed_count(wait.step) if is_disagreement else None
         candidates = poll.candidates() if poll and "pick" in wait.decisions else []
         if wait.about == "result":
             outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
@@ -100,11 +100,11 @@ class Offer:
         is_open = self.shape.type in ("", "object", "array") and not self.shape.parts
         return is_open and not (self.output or self.merged)
 
-    def answered(self, fields: Mapping[str, Any]) -> Any:
+    def with_answers(self, fields: Mapping[str, Any]) -> Any:
         """Return the draft with a reviewer's answers. In free text, a record or list is JSON."""
         if self._is_free_text and "" not in fields:
             raise InvalidConfig("The step does not declare its fields. Pass the whole value.")
-        value = self.draft.answered(fields)
+        value = self.draft.with_answers(fields)
         if not (self._is_free_text and isinstance(value, str) and value.lstrip()[:1] in ("{", "[")):
             return value
         try:
@@ -112,7 +112,7 @@ class Offer:
         except (msgspec.DecodeError, RecursionError) as error:
             raise InvalidConfig(f"A record or list must be JSON: {error}") from None
 
-    def narrowed(self, candidate: str) -> Offer:
+    def narrow_to(self, candidate: str) -> Offer:
         """Return the offer of one candidate or decided value, or raise InvalidConfig."""
         if candidate not in self.candidates and (earlier := self.decided.get(candidate)):
             if len({_class_of(earlier), _class_of(self.output)} - {None}) > 1:
@@ -134,10 +134,12 @@ class Offer:
     ) -> Approve | Pick | Edit:
         """Return an approval if `value` is the waiting output, and otherwise a pick or an edit."""
         text = edit_json(value)
-        wanted = _sorted(text)
+        wanted = _sort_json_keys(text)
 
         def is_same(data: bytes) -> bool:
-            return _sorted(_as_json(data)) == wanted and has_classes_of(value, decode_raw(data))
+            return _sort_json_keys(_as_json(data)) == wanted and has_classes_of(
+                value, decode_raw(data)
+            )
 
         if not self.needs_value and is_same(self.output):
             return command
@@ -174,5 +176,5 @@ def _as_json(data: bytes) -> str:
     return json.dumps(json_value(decode_output(data)))
 
 
-def _sorted(text: str) -> str:
+def _sort_json_keys(text: str) -> str:
     return json.dumps(json.loads(text), sort_keys=True)

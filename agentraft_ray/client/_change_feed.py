@@ -94,7 +94,7 @@ class ChangeFeed:
         self._task: asyncio.Task[None] | None = None
         self._counts: dict[RunPart, int] = {}
 
-    def moved(self, run_id: str) -> None:
+    def mark_changed(self, run_id: str) -> None:
         """Mark a run in this process as changed, so that the next poll reads it."""
         if self._subscribers:
             self._moved.add(run_id)

@@ -18,7 +18,7 @@ from agentraft_ray._engine.forking import fork
 from agentraft_ray._engine.observers import logged_events
 from agentraft_ray._engine.recovery import check_outputs_readable
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import Rerun, abbreviated
+from agentraft_ray._protocol.records import Rerun, abbreviate
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState, reject_copy
 from agentraft_ray._result import Commits, RunResult, result_of
@@ -57,19 +57,19 @@ from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import (
     Decision,
     RunDecisions,
-    defer_held,
+    defer_pending,
     send_decision,
-    send_held,
+    send_pending,
 )
 from agentraft_ray.client._erasure.eraser import erase
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._erasure.scope import ErasureTarget, evaluations_with
-from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
 from agentraft_ray.client._subscriptions import FoldCache, follow, require_run
-from agentraft_ray.client._summaries import RunFilter, list_page, live_metas, summaries_of
+from agentraft_ray.client._summaries import RunFilter, list_page, live_metas, read_summaries
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
 from agentraft_ray.client._tree import RunTree, read_tree
@@ -135,10 +135,10 @@ class Client(DecisionVerbs):
     ) -> None:
         self._owns_store = store is None or isinstance(store, str | Path)
         if store is None or isinstance(store, str | Path):
-            from agentraft_ray._settings import settings_of, store_arguments, store_of  # noqa: PLC0415 - slow import
+            from agentraft_ray._settings import create_settings, create_store, store_arguments  # noqa: PLC0415 - slow import
 
-            settings = settings_of(**store_arguments(store))
-            store = store_of(settings, cipher)
+            settings = create_settings(**store_arguments(store))
+            store = create_store(settings, cipher)
             lease_ttl_s = lease_ttl_s or settings.lease_ttl_s
         self.store: RunStore = store
         self.logs = RunLogs(store, cipher)
@@ -179,7 +179,7 @@ class Client(DecisionVerbs):
     async def summary(self, run_id: str) -> RunSummary:
         """Return the summary of a run, without reading its whole log."""
         meta = await require_run(self.logs, check_run_id(run_id))
-        [found] = await summaries_of(self.logs, [(run_id, meta)])
+        [found] = await read_summaries(self.logs, [(run_id, meta)])
         return found
 
     async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
@@ -225,7 +225,7 @@ class Client(DecisionVerbs):
             FingerprintMismatch: The pipeline is not a valid release of the run's pipeline, or
                 cannot read the run's outputs.
         """
-        await self.logs.admitted(check_run_id(run_id))
+        await self.logs.read_admission(check_run_id(run_id))
         if not even_finished and await self.has_ended(run_id):
             return
         state = await self.logs.fold(run_id)
@@ -236,7 +236,7 @@ class Client(DecisionVerbs):
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
         """Return the summaries of several runs, omitting unknown and expired runs."""
         wanted = list(dict.fromkeys(map(check_run_id, run_ids)))
-        return await summaries_of(self.logs, await live_metas(self.store, wanted))
+        return await read_summaries(self.logs, await live_metas(self.store, wanted))
 
     async def view(self, run_id: str, *, steps_from: int = 0, steps_count: int = 100) -> RunView:
         """Return the details of a run, with one page of its steps.
@@ -299,13 +299,13 @@ class Client(DecisionVerbs):
         """
         found = [check_run_id(run_id)]
         with contextlib.suppress(RunNotFound, RunExpired):
-            while parent := await self._parent_of(found[-1]):
+            while parent := await self._find_parent(found[-1]):
                 if parent in found:
                     break
                 found.append(parent)
         return found[1:]
 
-    async def _parent_of(self, run_id: str) -> str:
+    async def _find_parent(self, run_id: str) -> str:
         """Return the id of a run's parent or, if that has finished, of an unfinished fork of it."""
         parent = (await self.logs.first_record(run_id)).task.parent
         parents = [parent, *await added_parents(self.logs, run_id)] if parent else []
@@ -501,8 +501,8 @@ class Client(DecisionVerbs):
     async def next_step(self, run_id: str) -> str:
         """Describe what makes a run's stored decisions take effect, or return "" if they have."""
         root = [run_id, *await self.ancestors(run_id)][-1]
-        held = {one.run_id for one in (await HeldDecisions(self.logs).read()).values()}
-        if run_id not in held and not await self.store.inboxes([run_id, root]):
+        pending = {one.run_id for one in (await PendingDecisions(self.logs).read()).values()}
+        if run_id not in pending and not await self.store.inboxes([run_id, root]):
             return ""
         batch = batch_of(root)
         return (
@@ -591,7 +591,7 @@ class Client(DecisionVerbs):
             )
         if len(found) > 1:
             texts = "; ".join(
-                f"{wait.id} {abbreviated(wait.question, 100)!r} in {wait.run_id}" for wait in found
+                f"{wait.id} {abbreviate(wait.question, 100)!r} in {wait.run_id}" for wait in found
             )
             raise AgentRaftError(
                 f"run {run_id} has several open questions. Select one by its id: {texts}"
@@ -657,7 +657,7 @@ class Client(DecisionVerbs):
         if is_batch_run(run_id):
             with contextlib.suppress(LogCorrupted):
                 reject_copy(run_id, (await self.logs.first_record(run_id)).copy_of)
-        await defer_held(self.logs, run_id)
+        await defer_pending(self.logs, run_id)
         await push(self.logs, run_id, _with_id(cancel_command(by, by_parent=by_parent), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
@@ -702,7 +702,7 @@ class Client(DecisionVerbs):
             undone: See `Coordinator.retry`.
         """
         await require_run(self.logs, check_run_id(run_id))
-        await send_held(self.logs, run_id)
+        await send_pending(self.logs, run_id)
         await reopen(
             self.logs, run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone
         )
@@ -744,7 +744,7 @@ class Client(DecisionVerbs):
             AgentRaftError: The pipeline has no such step.
         """
         await require_run(self.logs, check_run_id(run_id))
-        await send_held(self.logs, run_id)
+        await send_pending(self.logs, run_id)
         origin = await self.logs.fold(run_id)
         changed = set[str]()
         if plan is None:
@@ -801,7 +801,7 @@ class Client(DecisionVerbs):
         """
         target = ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
         if not dry_run:
-            await send_held(self.logs)  # Their values are then erased with their runs.
+            await send_pending(self.logs)  # Their values are then erased with their runs.
         return await erase(self.logs, self.cancel, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:

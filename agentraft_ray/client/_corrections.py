@@ -74,7 +74,7 @@ def correction(
     """Return the decision that replaces a result with an edit, or raise InvalidConfig."""
     if compiled is None:
         raise InvalidConfig(NO_PIPELINE)
-    output = state.payload_of(checked_edit(state, result.step, edit, compiled))
+    output = state.create_payload(checked_edit(state, result.step, edit, compiled))
     return replace(
         state.decision_of(edit, result.step, output, time.time()),
         is_settled=True,

@@ -62,7 +62,7 @@ from agentraft_ray.checkpoint._log.wait_index import batch_of, index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
-from agentraft_ray.client._held import DecisionCommand, Held, HeldDecisions
+from agentraft_ray.client._pending_decisions import DecisionCommand, Held, PendingDecisions
 from agentraft_ray.client._send_back import check_removed_notes, sending_back
 from agentraft_ray.client._subscriptions import FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
@@ -159,7 +159,7 @@ class RunDecisions:
         named = self._fold.unapplied | {item.id: item.wait for item in self._reviews}
         wait_id = named.get(command_id)
         if wait_id and [item.id for item in self.about(wait_id)[:1]] != [command_id]:
-            raise self.ended(wait_id)
+            raise self.wait_ended_error(wait_id)
         return command_id in self.state.commands or any(
             item.id == command_id for item in self._pending
         )
@@ -176,7 +176,7 @@ class RunDecisions:
         endorsements = (*self._fold.endorsements, *pending)
         return {item.by.casefold() for item in endorsements if item.motion == motion}
 
-    def undecided(self) -> list[OpenWait]:
+    def undecided_waits(self) -> list[OpenWait]:
         """Return the open waits that no pending command ends."""
         if self._obsolete_reason():
             return []
@@ -228,9 +228,9 @@ class RunDecisions:
         """Return a wait that can be decided, or raise WaitEnded."""
         wait = find_wait(self.state, wait_id, with_stopped=False)
         if wait is None or self.about(wait_id) or self._obsolete_reason():
-            raise self.ended(wait_id)
+            raise self.wait_ended_error(wait_id)
         if self.is_sent_back(wait.step) or (self._is_withdrawn and not wait.is_about_effect):
-            raise self.ended(wait_id)
+            raise self.wait_ended_error(wait_id)
         return wait
 
     def to_correct(self) -> OpenWait:
@@ -247,7 +247,7 @@ class RunDecisions:
             problem = "it has no result. Review or retry it."
         raise AgentRaftError(f"run {run_id} cannot be corrected: {problem}", run_id=run_id)
 
-    async def overruled_by(self, command: ReviewCommand) -> str:
+    async def describe_override(self, command: ReviewCommand) -> str:
         """Describe the check or refusal that a command overrides, or return ""."""
         wait = self.wait(command.wait)
         if isinstance(command, Edit) and wait.about == "failure":
@@ -256,10 +256,10 @@ class RunDecisions:
         is_unverified = isinstance(command, Approve) and wait.cause == "rejected" and wait.subject
         return "no verifier has passed the value" if is_unverified else ""
 
-    def ended(self, wait_id: str, *held: ReviewCommand) -> WaitEnded:
+    def wait_ended_error(self, wait_id: str, *pending: ReviewCommand) -> WaitEnded:
         """Return the error for a decision that comes too late."""
         run_id = self.state.run_id
-        earlier = [*self.about(wait_id), *held]
+        earlier = [*self.about(wait_id), *pending]
         how = "".join(
             f" ({DECISION_OF.get(first.kind, first.kind)} by {first.by or 'a reviewer'})"
             for first in earlier[:1]
@@ -287,7 +287,7 @@ class RunDecisions:
         if isinstance(command, Approve) and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
             command = _accepting(offer, decision, command)
-        refusal = await self.overruled_by(command) if wait.about == "failure" else ""
+        refusal = await self.describe_override(command) if wait.about == "failure" else ""
         if refusal and not command.has_reason:
             message = f"run {run_id}: {refusal}. Give the reason for overriding that as a note."
             raise AgentRaftError(message, run_id=run_id)
@@ -377,10 +377,10 @@ def _accepting(offer: Offer, decision: Decision, command: Approve) -> Approve | 
     value = decision.value
     if value is ...:
         if decision.candidate:
-            offer = offer.narrowed(decision.candidate)
+            offer = offer.narrow_to(decision.candidate)
         elif offer.candidates and offer.needs_value and not offer.merged:
             raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
-        value = offer.answered(decision.fields or {})
+        value = offer.with_answers(decision.fields or {})
     return offer.accepting(value, command, needs_approval=decision.needs_approval)
 
 
@@ -414,14 +414,14 @@ async def send_decision(
     elif isinstance(command, Edit) and compiled is not None:
         checked_edit(state, wait.step, command, compiled)
 
-    # Hold it during its undo period, after which `send_held` continues the sequence.
-    store = HeldDecisions(logs)
-    held = (await store.read()).get(wait.id)
+    # It is pending during its undo period, after which `send_pending` continues the sequence.
+    store = PendingDecisions(logs)
+    pending = (await store.read()).get(wait.id)
     if decision.undo_s and reviewers == 1:
-        held = await store.add(Held(state.run_id, command, time.time() + decision.undo_s))
-    if held is not None and held.command.id != command.id:
-        raise run.ended(wait.id, held.command)
-    return 0 if held else await deliver(logs, folds, run, command, reviewers)
+        pending = await store.add(Held(state.run_id, command, time.time() + decision.undo_s))
+    if pending is not None and pending.command.id != command.id:
+        raise run.wait_ended_error(wait.id, pending.command)
+    return 0 if pending else await deliver(logs, folds, run, command, reviewers)
 
 
 async def deliver(
@@ -469,7 +469,7 @@ async def deliver(
     if [item.id for item in run.about(wait.id)[:1]] != [command.id]:
         if find_wait(run.state, wait.id) and not run.about(wait.id):
             raise AgentRaftError(f"run {run_id} could not apply the decision. Resume it first.")
-        raise run.ended(wait.id)
+        raise run.wait_ended_error(wait.id)
     with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
         entries.add(wait.entry(run.state))
         await logs.store.unlist_waits(index_entries(logs.cipher, run_id, entries, all_keys=True))
@@ -484,55 +484,55 @@ async def _send_to_ancestor(logs: RunLogs, folds: FoldCache, command: SendBack) 
         await push(logs, run_id, stored_command(command))
         run = await RunDecisions.read(logs, run_id, folds)
     if not run.has(command.id):
-        raise run.ended(command.wait)
+        raise run.wait_ended_error(command.wait)
 
 
-async def send_held(logs: RunLogs, within: str = "", *, waits: bool = True) -> list[str]:
-    """Send the held decisions of a run with its children, of a batch, or of the whole store.
+async def send_pending(logs: RunLogs, within: str = "", *, waits: bool = True) -> list[str]:
+    """Send the pending decisions of a run with its children, of a batch, or of the whole store.
 
-    With `waits`, this sleeps until each undo period ends. Otherwise such decisions stay held.
+    With `waits`, this sleeps until each undo period ends. Otherwise such decisions stay pending.
     Returns the ids of the decided runs.
     """
-    store = HeldDecisions(logs)
+    store = PendingDecisions(logs)
     sent = list[str]()
-    for held in (await store.read()).values():
-        left_s = held.due_at - time.time()
-        if (not within or f"{held.run_id}.".startswith(f"{within}.")) and (waits or left_s <= 0):
+    for pending in (await store.read()).values():
+        left_s = pending.due_at - time.time()
+        if (not within or f"{pending.run_id}.".startswith(f"{within}.")) and (waits or left_s <= 0):
             await asyncio.sleep(left_s)
-            if final := await store.finalize(held):
+            if final := await store.finalize(pending):
                 await _send_final(logs, final)
                 await store.remove(final)
-                sent.append(held.run_id)
+                sent.append(pending.run_id)
     return sent
 
 
-async def defer_held(logs: RunLogs, run_id: str) -> None:
+async def defer_pending(logs: RunLogs, run_id: str) -> None:
     """End the undo periods in a run and its children, without letting the decisions continue it."""
-    store = HeldDecisions(logs)
-    for held in (await store.read()).values():
-        is_inside = any(first.run == run_id for first in await logs.ancestors(held.run_id))
-        if not is_inside or isinstance(held.command, Release):
+    store = PendingDecisions(logs)
+    for pending in (await store.read()).values():
+        is_inside = any(first.run == run_id for first in await logs.ancestors(pending.run_id))
+        if not is_inside or isinstance(pending.command, Release):
             continue
-        if final := await store.finalize(held):
+        if final := await store.finalize(pending):
             command = stored_command(replace(final.command, is_deferred=True))
-            receiver = held.run_id
+            receiver = pending.run_id
             if isinstance(final.command, SendBack):
                 receiver = final.command.rejection.run
             if await push(logs, receiver, command, wakes_parent=False):
                 await store.remove(final)
 
 
-async def _send_final(logs: RunLogs, held: Held) -> None:
+async def _send_final(logs: RunLogs, pending: Held) -> None:
     try:
-        run = await RunDecisions.read(logs, held.run_id)
-        if run.has(held.command.id):  # Another sender may have failed before this.
-            await wake_parent(logs, run.state.task.parent, held.run_id, held.command.id)
+        run = await RunDecisions.read(logs, pending.run_id)
+        if run.has(pending.command.id):  # Another sender may have failed before this.
+            await wake_parent(logs, run.state.task.parent, pending.run_id, pending.command.id)
         else:
-            await deliver(logs, FoldCache(logs, 0), run, held.command)
+            await deliver(logs, FoldCache(logs, 0), run, pending.command)
     except AgentRaftError as error:
         if isinstance(error, StoreError) and not isinstance(error, LogCorrupted):
             raise
-        _log.warning("A decision had no effect: %s", error, extra={"run_id": held.run_id})
+        _log.warning("A decision had no effect: %s", error, extra={"run_id": pending.run_id})
 
 
 async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: ReviewCommand) -> int:

@@ -29,7 +29,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import digest
-from agentraft_ray._util.untrusted_text import written_out
+from agentraft_ray._util.untrusted_text import replace_hidden
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.file import page_label, restored_file
 from agentraft_ray._values.quoting import MAX_QUOTED_CHARS, offending_values
@@ -64,8 +64,8 @@ def display_text(data: bytes, start: int = 0, count: int | None = None) -> Displ
     Raises LogCorrupted if the value cannot be decoded.
     """
     value = decode_raw(data)
-    is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(
-        value.replace("\r\n", "\n"), _escaped
+    is_text = isinstance(value, str) and value.replace("\r\n", "\n") == replace_hidden(
+        value.replace("\r\n", "\n"), _escape_char
     )
     pieces: Iterable[str] = [value] if is_text else _format(value, "\n")
     end = None if count is None else start + count
@@ -92,7 +92,7 @@ def _format(value: Any, line: str) -> Iterator[str]:
     """Yield a value's Python notation in pieces. `line` is a newline plus the current indent."""
     match value:
         case str():
-            yield _quoted(value, line)
+            yield _quote(value, line)
         case float() if math.isnan(value):
             # NaNs can have different bytes, so they must not look the same.
             bits = struct.pack(">d", value).hex()
@@ -102,7 +102,7 @@ def _format(value: Any, line: str) -> Iterator[str]:
         case dict():
             yield from _pairs("{", itertools.chain.from_iterable(value.items()), "}", line)
         case Kept():
-            yield from _kept(value.kind, value.content, line)
+            yield from _format_kept(value.kind, value.content, line)
         case _:  # None, numbers and bytes.
             yield repr(value)
 
@@ -113,7 +113,7 @@ def _moment_type(iso_text: str) -> str:
     return "time" if ":" in iso_text else "date"
 
 
-def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
+def _format_kept(kind: str, content: Any, line: str) -> Iterator[str]:
     match kind:
         case "tuple":
             yield from _items("(", content, ",)" if len(content) == 1 else ")", line)
@@ -132,7 +132,7 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
             yield from _items(f"{_moment_type(content[0])}(", content, ")", line)
         case "file":
             file = restored_file(content)
-            location = f"{_quoted(file.location, line)}, " if file.location else ""
+            location = f"{_quote(file.location, line)}, " if file.location else ""
             extent = page_label(file) or f"{file.size_bytes:,} bytes"
             yield f"File({location}{file.media_type}, {extent})"
         case "duration":
@@ -187,7 +187,7 @@ def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> It
         yield (
             comma
             + inner
-            + (field if field.isidentifier() and field.isascii() else f"**{_quoted(field, inner)}")
+            + (field if field.isidentifier() and field.isascii() else f"**{_quote(field, inner)}")
             + "="
         )
         yield from _format(item, inner)
@@ -195,9 +195,9 @@ def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> It
     yield line + ")" if comma else ")"
 
 
-def _quoted(text: str, line: str) -> str:
+def _quote(text: str, line: str) -> str:
     """Quote and escape a string, with one literal for each of its lines."""
-    escaped = written_out(text.replace("\\", "\\\\").replace('"', '\\"'), _escaped).replace(
+    escaped = replace_hidden(text.replace("\\", "\\\\").replace('"', '\\"'), _escape_char).replace(
         "\t", "\\t"
     )
     lines = escaped.split("\n")
@@ -208,7 +208,7 @@ def _quoted(text: str, line: str) -> str:
     return (line + "  ").join(["", *parts]) if len(parts) > 1 else parts[0]
 
 
-def _escaped(char: str, times: int) -> str:
+def _escape_char(char: str, times: int) -> str:
     """Return the Python escape sequence of an invisible character, repeated `times` times."""
     return char.encode("unicode_escape").decode() * times
 
@@ -263,7 +263,7 @@ async def output_at(
             inputs = Payload(digest(task.inputs), len(task.inputs), task.inputs)
             return await _output_view(logs, state, None, inputs, "committed", None, position, part)
         case AttemptRejected():
-            found = await _rejected(logs, state, record, position, part)
+            found = await _read_rejected_output(logs, state, record, position, part)
             if found is None:
                 raise AgentRaftError(
                     f"run {state.run_id}: the rejected output at record {position} was not kept. "
@@ -313,11 +313,14 @@ async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:
     async for so_far, record in logs.replay(state.run_id):
         if isinstance(record, AttemptRejected):
             rejections.append((so_far.index - 1, record))
-    found = [await _rejected(logs, state, record, position, ALL) for position, record in rejections]
+    found = [
+        await _read_rejected_output(logs, state, record, position, ALL)
+        for position, record in rejections
+    ]
     return [output for output in found if output is not None]
 
 
-async def _rejected(
+async def _read_rejected_output(
     logs: RunLogs,
     state: RunState,
     record: AttemptRejected,
@@ -397,7 +400,7 @@ def _pattern(value: str, *, is_quoted: bool) -> str:
 
     For example, "5" matches neither "150" nor "5.2".
     """
-    words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
+    words = [_quote(word, "")[1:-1] if is_quoted else word for word in value.split()]
     if value[0].isdigit():
         before = r"(?<!\d)(?<!\d[.,])"
     elif value[0].isalpha():

@@ -17,10 +17,10 @@ from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._log.wait_index import (
     cursor_of,
     list_names,
-    location_of,
+    parse_cursor,
 )
 from agentraft_ray.client._decisions import RunDecisions
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.client._review_items import (
     ReviewEntry,
     ReviewItem,
@@ -155,10 +155,10 @@ class ReviewInbox:
                 counts[lists[name]] -= 1
         with contextlib.suppress(StoreError):  # The store may be full or read-only.
             await store.unlist_waits(ended)
-        held = await HeldDecisions(self._logs).read()
+        pending = await PendingDecisions(self._logs).read()
         for entry in entries:
-            counts[entry.wait.cause] -= entry.wait.id in held
-        entries = [entry for entry in entries if entry.wait.id not in held]
+            counts[entry.wait.cause] -= entry.wait.id in pending
+        entries = [entry for entry in entries if entry.wait.id not in pending]
         return ReviewPage(
             tuple(entries), counts, ordered[limit - 1] if len(ordered) > limit else None
         )
@@ -203,7 +203,7 @@ class ReviewInbox:
 
     async def _at(self, cursor: str) -> list[ReviewEntry] | None:
         """Return the undecided waits of an index entry, or None if they cannot be read yet."""
-        run_id, position = location_of(cursor)
+        run_id, position = parse_cursor(cursor)
         try:
             run = await self._read(run_id)
         except (RunNotFound, RunExpired):
@@ -212,7 +212,7 @@ class ReviewInbox:
             return None
         return [
             await review_entry(self._logs, run.state, wait)
-            for wait in run.undecided()
+            for wait in run.undecided_waits()
             if cursor_of(run_id, wait.entry(run.state)) == cursor
         ]
 
@@ -257,10 +257,10 @@ class ReviewInbox:
         Raises:
             WaitEnded: The decision has taken effect, or has another author.
         """
-        store = HeldDecisions(self._logs)
-        held = (await store.read()).get(wait_id)
-        is_own = held is not None and (held.run_id, held.command.by) == (run_id, by)
-        if held is None or not is_own or held.is_final or not await store.remove(held):
+        store = PendingDecisions(self._logs)
+        pending = (await store.read()).get(wait_id)
+        is_own = pending is not None and (pending.run_id, pending.command.by) == (run_id, by)
+        if pending is None or not is_own or pending.is_final or not await store.remove(pending):
             raise WaitEnded(
                 "This decision cannot be undone, because it has taken effect or is not yours.",
                 run_id=run_id,

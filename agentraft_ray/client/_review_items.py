@@ -11,7 +11,7 @@ from typing import Any
 
 from agentraft_ray._protocol.decisions import describe, describe_objection
 from agentraft_ray._protocol.hints import notes_for
-from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
+from agentraft_ray._protocol.records import Certificate, Payload, abbreviate
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
 from agentraft_ray._util.blocking import runtime_threads
@@ -192,7 +192,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     findings = [f"invalid edit: {view.invalid_edit.problem}"] if view.invalid_edit else []
     if (verdict := view.verdict) is not None and verdict.kind != "pass":
         findings.append(f"{verdict.verifier}: {verdict.reasoning or verdict.hint or verdict.kind}")
-    count = state.disputed(wait.step) if wait.cause == "disagreement" else None
+    count = state.disputed_count(wait.step) if wait.cause == "disagreement" else None
     if earlier := earlier_decisions(state, wait):
         findings.append(describe(earlier[-1], state.subject(wait.step)))
     findings += view.earlier_answers
@@ -203,8 +203,8 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,
-        goal=abbreviated(state.task.goal),
-        text=abbreviated(_longest_text(state.task.inputs)),
+        goal=abbreviate(state.task.goal),
+        text=abbreviate(_longest_text(state.task.inputs)),
         batch=batch_of(state.run_id) or None,
         row_id=(await row_ids(logs, [state.run_id])).get(state.run_id),
         started_at=state.admitted_at,
@@ -252,15 +252,17 @@ async def review_item(
         for run, step in (await earlier_steps(logs, state, wait)).values()
     ]
 
-    def formatted() -> ReviewItem:
-        compared = _compared([data for _, data, _ in votes], max_chars)
+    def build_item() -> ReviewItem:
+        compared = _mark_differences([data for _, data, _ in votes], max_chars)
         draft = offer.draft if offer else Draft(None, ())
         return ReviewItem(
             **vars(entry),
-            inputs=_shown(task.inputs, max_chars),
-            earlier={state.plan.name(step): _shown(parents[step], max_chars) for step in parents},
-            output=_shown(output, max_chars, proposal.certificate) if proposal else None,
-            original=_compared([original, output], max_chars)[0] if original else None,
+            inputs=_to_shown_value(task.inputs, max_chars),
+            earlier={
+                state.plan.name(step): _to_shown_value(parents[step], max_chars) for step in parents
+            },
+            output=_to_shown_value(output, max_chars, proposal.certificate) if proposal else None,
+            original=_mark_differences([original, output], max_chars)[0] if original else None,
             candidates=tuple(
                 CandidateView(
                     id=item.id,
@@ -277,7 +279,7 @@ async def review_item(
             decided=tuple(
                 EarlierDecision(
                     id=item.output.id,
-                    shown=_shown(data, max_chars),
+                    shown=_to_shown_value(data, max_chars),
                     kind=item.kind,
                     value=decode_output(data),
                     by=item.by,
@@ -294,14 +296,14 @@ async def review_item(
                 EarlierStep(
                     name=plan.name(step),
                     pipeline=plan.spec.name,
-                    output=_shown(data, _MAX_PREVIEW_CHARS),
+                    output=_to_shown_value(data, _MAX_PREVIEW_CHARS),
                     notes=notes,
                 )
                 for plan, step, data, notes in steps
             ),
         )
 
-    return await runtime_threads.run(formatted)
+    return await runtime_threads.run(build_item)
 
 
 def _longest_text(inputs: bytes) -> str:
@@ -319,14 +321,16 @@ async def _committed_output(logs: RunLogs, state: RunState, step: int) -> bytes:
     return (await outputs.fetch([step]))[step]
 
 
-def _shown(data: bytes, max_chars: int | None, verdict: Certificate | None = None) -> ShownValue:
+def _to_shown_value(
+    data: bytes, max_chars: int | None, verdict: Certificate | None = None
+) -> ShownValue:
     found = display_text(data, 0, max_chars)
     return ShownValue(found.text, found.is_text, found.next is not None, highlights(found, verdict))
 
 
-def _compared(outputs: Sequence[bytes], max_chars: int | None) -> list[ShownValue]:
+def _mark_differences(outputs: Sequence[bytes], max_chars: int | None) -> list[ShownValue]:
     """Mark where the first output differs from any other, and each other from the first."""
-    values = [_shown(data, max_chars) for data in outputs]
+    values = [_to_shown_value(data, max_chars) for data in outputs]
     texts = [value.text for value in values]
     return [
         replace(value, marks=_differences(value.text, texts[:1] if index else texts[1:]))

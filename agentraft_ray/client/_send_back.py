@@ -8,7 +8,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from agentraft_ray._protocol.blame_targets import target_of
+from agentraft_ray._protocol.blame_targets import resolve_blame
 from agentraft_ray._protocol.command_types import Deny
 from agentraft_ray._protocol.hints import notes_for
 from agentraft_ray._protocol.messages import SendBack
@@ -52,11 +52,11 @@ async def sending_back(
     """
     verdict = VerificationResult.fail(ErrorType.GOAL_DRIFT, blame=name)
     for run, accuser in await _accusers(logs, state, wait):
-        target = target_of(run, accuser, verdict)
+        target = resolve_blame(run, accuser, verdict)
         if target.step < 0 or target.child:
             continue
         check_removed_notes(run, target.step, command)
-        lineage = run.history(accuser).lineage
+        rollback_count = run.history(accuser).rollback_count
         commit = await logs.record(run.run_id, run.position(target.step))
         assert isinstance(commit, StepCommitted)
         rejection = run.decision_of(command, target.step, commit.output, time.time())
@@ -68,7 +68,7 @@ async def sending_back(
             is_bulk=command.is_bulk,
             rejection=rejection,
             accuser=accuser,
-            lineage=lineage,
+            lineage=rollback_count,
             is_from_child=run is not state,
         )
     names = ", ".join(await earlier_steps(logs, state, wait)) or "none"

@@ -9,7 +9,7 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
-from agentraft_ray._engine.observers import events_after, location_of, rewound_before
+from agentraft_ray._engine.observers import events_after, parse_event_id, rewound_before
 from agentraft_ray._protocol.command_types import Endorse, ReviewCommand
 from agentraft_ray._protocol.records import (
     CallRecorded,
@@ -198,7 +198,7 @@ async def follow(
         LogRewound: The log ends before `after`, or was replaced.
         StoreUnavailable: The store does not respond. Follow again from the last event received.
     """
-    location = location_of(run_id, after)
+    location = parse_event_id(run_id, after)
     await require_run(logs, run_id)
     fold = RunFold(logs, run_id)
     is_first = True

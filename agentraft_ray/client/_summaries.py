@@ -15,7 +15,7 @@ from agentraft_ray._protocol.records import (
     RunFinished,
     RunParked,
     RunReopened,
-    abbreviated,
+    abbreviate,
     decode_record,
 )
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
@@ -41,9 +41,9 @@ __all__ = [
     "list_page",
     "listed_runs",
     "live_metas",
+    "parse_statuses",
+    "read_summaries",
     "status_of",
-    "statuses_of",
-    "summaries_of",
 ]
 
 _TAIL_RECORDS = (8, 300)  # How many records to read if the last one is not enough.
@@ -78,7 +78,7 @@ async def live_metas(store: RunStore, run_ids: Sequence[str]) -> list[tuple[str,
     return found
 
 
-async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
+async def read_summaries(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
     """Return one summary for each run, in order.
 
     The summary of an unreadable run contains the error. Raises StoreUnavailable.
@@ -98,7 +98,7 @@ async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> li
 async def _summary(logs: RunLogs, run_id: str, meta: RunMeta, brief: RunBrief) -> RunSummary:
     try:
         label = decode_label(logs.cipher, run_id, brief.label) or label_of(
-            await _admitted(logs, run_id)
+            await _read_initial_state(logs, run_id)
         )
         return _summary_of(
             run_id, meta, label, brief.committed, await _tail(logs, run_id, meta, brief.last)
@@ -109,10 +109,10 @@ async def _summary(logs: RunLogs, run_id: str, meta: RunMeta, brief: RunBrief) -
         return _unreadable(run_id, meta, error)
 
 
-async def _admitted(logs: RunLogs, run_id: str) -> RunState:
+async def _read_initial_state(logs: RunLogs, run_id: str) -> RunState:
     """Return the state of a run after its first record."""
     stored = await logs.store.read(run_id, 0, 1)
-    record = _decoded(logs, run_id, 0, stored[0]) if stored else None
+    record = _decode_stored(logs, run_id, 0, stored[0]) if stored else None
     if not isinstance(record, RunAdmitted):
         raise LogCorrupted(
             f"run {run_id}: the log is corrupted, because it does not start with a RunAdmitted "
@@ -128,7 +128,7 @@ async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[
 
     A summary needs the time of the last update, the error and the reasons for waiting.
     """
-    tail = [_decoded(logs, run_id, meta.index - 1, last)] if last else []
+    tail = [_decode_stored(logs, run_id, meta.index - 1, last)] if last else []
     for count in _TAIL_RECORDS:
         if len(tail) >= meta.index - 1 or (
             any(hasattr(encoded, "at") for encoded in tail)
@@ -138,12 +138,13 @@ async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[
         start = max(1, meta.index - count)
         stored = await logs.store.read(run_id, start, meta.index - start)
         tail = [
-            _decoded(logs, run_id, index, encoded) for index, encoded in enumerate(stored, start)
+            _decode_stored(logs, run_id, index, encoded)
+            for index, encoded in enumerate(stored, start)
         ][::-1]
     return tail
 
 
-def _decoded(logs: RunLogs, run_id: str, index: int, stored: bytes) -> Record:
+def _decode_stored(logs: RunLogs, run_id: str, index: int, stored: bytes) -> Record:
     return decode_record(logs.cipher.decrypt(run_id, index, stored))
 
 
@@ -160,7 +161,7 @@ def _summary_of(
         status=status,
         steps=steps,
         committed=steps if status == "succeeded" else committed,
-        waiting_for=tuple(map(abbreviated, _reasons(tail))) if status == "waiting" else (),
+        waiting_for=tuple(map(abbreviate, _reasons(tail))) if status == "waiting" else (),
         error=_error_text(error),
         records=meta.index,
         size_bytes=meta.size_bytes,
@@ -253,7 +254,7 @@ class RunFilter:
         return text in run_id.casefold() or text in goal.casefold()
 
 
-def statuses_of(names: Iterable[str]) -> frozenset[RunStatusName]:
+def parse_statuses(names: Iterable[str]) -> frozenset[RunStatusName]:
     """Validate status names and return them as a set. Raises InvalidConfig for unknown names."""
     wanted = set(names)
     unknown = sorted(wanted - set(STATUSES))
@@ -274,10 +275,10 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
     scanned = 0
     count = limit
     while len(found) < limit and scanned < _MAX_SCANNED_RUNS:
-        listed = await _listed(logs, wanted.parts(finished=is_finished), count, before)
+        listed = await _list_labels(logs, wanted.parts(finished=is_finished), count, before)
         if not listed:
             if is_finished:
-                return RunPage(tuple(await summaries_of(logs, found)))
+                return RunPage(tuple(await read_summaries(logs, found)))
             is_finished = True
             before = None
             continue
@@ -293,7 +294,7 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
                     break
     assert before is not None
     return RunPage(
-        tuple(await summaries_of(logs, found)),
+        tuple(await read_summaries(logs, found)),
         f"{'f' if is_finished else 'u'}.{before.number}.{before.run_id}",
     )
 
@@ -311,7 +312,7 @@ async def listed_runs(
             return RunPage(tuple(runs), after)
 
 
-async def _listed(
+async def _list_labels(
     logs: RunLogs, parts: Sequence[RunPart], count: int, before: RunPlace | None
 ) -> list[tuple[RunPlace, bytes]]:
     found = [entry for part in parts for entry in await logs.store.list_labels(part, count, before)]
@@ -347,7 +348,7 @@ async def _matching(
 
 async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
     try:
-        state = await _admitted(logs, run_id)
+        state = await _read_initial_state(logs, run_id)
     except (LogCorrupted, ForeignKey):
         return False
     return wanted.matches(run_id, state.plan.spec.name, state.task.goal)

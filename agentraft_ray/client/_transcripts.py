@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     StepCommitted,
-    abbreviated,
+    abbreviate,
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
@@ -304,7 +304,7 @@ def _call_view(
     call = traced_call(record, entry.depth, is_repeat=entry.is_repeat)
     values = [json_value(dict(call.arguments)), json_value(call.result)]
     arguments, result = shown = (
-        values if max_chars is None else [_shortened(value, max_chars) for value in values]
+        values if max_chars is None else [_shorten(value, max_chars) for value in values]
     )
     return TranscriptCall(
         **where,
@@ -374,7 +374,7 @@ def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:
     return [(round(begin / length, 4), round(end / length, 4)) for begin, end in spans]
 
 
-def _shortened(value: Any, max_chars: int) -> Any:
+def _shorten(value: Any, max_chars: int) -> Any:
     """Shorten JSON data to about `max_chars` characters.
 
     Long strings and lists are truncated first, so that a prompt keeps its structure.
@@ -384,20 +384,20 @@ def _shortened(value: Any, max_chars: int) -> Any:
     while len(text := msgspec.json.encode(shown).decode()) > max_chars:
         limit //= 2
         if limit < _MIN_STRING_CHARS:
-            return abbreviated(text, max_chars)
-        shown = _cut(value, limit)
+            return abbreviate(text, max_chars)
+        shown = _truncate(value, limit)
     return shown
 
 
-def _cut(value: Any, limit: int) -> Any:
+def _truncate(value: Any, limit: int) -> Any:
     match value:
         case str():
-            return abbreviated(value, limit)
+            return abbreviate(value, limit)
         case list():
-            return [_cut(item, limit) for item in value[: limit // _CHARS_PER_ITEM]]
+            return [_truncate(item, limit) for item in value[: limit // _CHARS_PER_ITEM]]
         case dict():
             return {
-                key: _cut(item, limit)
+                key: _truncate(item, limit)
                 for key, item in itertools.islice(value.items(), limit // _CHARS_PER_ITEM)
             }
         case _:

@@ -299,9 +299,9 @@ class _Caller:
         # A caller that has timed out may try again with a new run, which would repeat the effects.
         return is_single_run(self._run_id)
 
-    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+    def on_attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         if self._events is not None:
-            self._events.attached(index, admitted)
+            self._events.on_attached(index, admitted)
 
     def event(self, run_id: str, announce: Announce) -> None:
         if self._events is not None:
@@ -336,10 +336,10 @@ class _Caller:
         result.resume_at = run.machine.wake_at
         self._end(result, run)
 
-    def finished(self, report: RunReport) -> None:
+    def on_finished(self, report: RunReport) -> None:
         self._end(report, report.run)
 
-    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+    def on_failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
         self._end(error, run)
 
 
@@ -628,7 +628,7 @@ class LocalConnection:
             for state in self._loops.values()
         )
 
-    async def changed(self, run_id: str, *, created: bool = False) -> None:
+    async def notify_changed(self, run_id: str, *, created: bool = False) -> None:
         """Make the local manager react to a run that the client has changed or created."""
         manager = await self.manager()
         with contextlib.suppress(StoreError):  # The change itself is already stored.
@@ -723,9 +723,9 @@ class LocalConnection:
         )
         host = _Host(manager, self._make_pipeline())
         if self._notify is not None:
-            from agentraft_ray.coordinator._notify.background import notify_for  # noqa: PLC0415 - slow import
+            from agentraft_ray.coordinator._notify.background import start_notifier  # noqa: PLC0415 - slow import
 
-            host.stop_notifying = notify_for(host, logs, self._notify)
+            host.stop_notifying = start_notifier(host, logs, self._notify)
         return host
 
     async def _find_pipeline(self, state: RunState) -> LocalPipeline:

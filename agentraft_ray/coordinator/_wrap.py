@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ClusterPort",
-    "coordinator_of",
+    "create_coordinator",
     "default_verifier",
     "pipeline_factory",
     "warn_about_missing",
@@ -270,7 +270,7 @@ def wrap(
         limits = _limits_with_store(limits, store)
     given_cipher = None if encryption_key is None else EncryptingCipher(encryption_key)
     deployment = _deployment(store, limits, durability=durability, archive=archive, notify=notify)
-    notifications = notifications_of(deployment).checked()
+    notifications = notifications_of(deployment).validate()
     run_store, mirror = _open_store(store, deployment, given_cipher, durability, archive)
     owns_store = not isinstance(store, RunStore)
     lease_ttl_s = deployment.lease_ttl_s if owns_store else limits.lease_ttl_s
@@ -290,7 +290,7 @@ def wrap(
             recorder = DefinitionRecorder(
                 reference, given.verifier if verifier is None else verifier, settings, compiled.plan
             )
-        return coordinator_of(
+        return create_coordinator(
             compiled,
             run_store,
             cipher,
@@ -313,7 +313,7 @@ def wrap(
     return host(pipeline, compiled, owns_store=owns_store)
 
 
-def coordinator_of(
+def create_coordinator(
     compiled: CompiledPipeline,
     store: RunStore,
     cipher: Cipher,
@@ -368,7 +368,7 @@ def pipeline_factory(
         The child has its own threads, because the waiting parent step occupies a thread.
         """
         inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
-        return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
+        return create_coordinator(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
 
     def make_pipeline() -> LocalPipeline:
         guard_process(ProcessGuard())
@@ -513,7 +513,7 @@ def _deployment(
     store: CheckpointStore | str | Path | None, limits: Limits, **given: object
 ) -> ClusterSettings:
     """Return the configured settings, overridden by the arguments of `wrap`."""
-    from agentraft_ray._settings import settings_of, store_arguments  # noqa: PLC0415 - slow import
+    from agentraft_ray._settings import create_settings, store_arguments  # noqa: PLC0415 - slow import
 
     given |= {
         name: value for name, value in changed_limits(limits).items() if name in DEPLOYMENT_LIMITS
@@ -521,7 +521,7 @@ def _deployment(
     arguments = {name: value for name, value in given.items() if value is not None}
     if not isinstance(store, RunStore | CheckpointStore):
         arguments |= store_arguments(store)
-    return settings_of(**arguments)
+    return create_settings(**arguments)
 
 
 def _open_store(
@@ -531,12 +531,12 @@ def _open_store(
     durability: str | None,
     archive: str | Path | None,
 ) -> tuple[RunStore, Mirror | None]:
-    from agentraft_ray._settings import limits_of, settings_of, store_of  # noqa: PLC0415 - slow import
+    from agentraft_ray._settings import create_settings, create_store, limits_of  # noqa: PLC0415 - slow import
 
     if store is None:
-        store = deployment.store if settings_of().names_a_store else "memory"
+        store = deployment.store if create_settings().names_a_store else "memory"
     if isinstance(store, str | Path) and store != "memory":
-        return store_of(deployment, cipher), None
+        return create_store(deployment, cipher), None
     if archive not in {None, "off"}:
         raise InvalidConfig(
             "archive requires store='embedded', a directory or a URL. If you create the store "

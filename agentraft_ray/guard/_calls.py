@@ -45,14 +45,14 @@ class CallQuery:
             if call.name == self.name and call.status == "succeeded" and not call.is_repeat:
                 given = {**self.defaults(), **call.arguments}
                 digests = {
-                    name: comparison_digest(b"", _converted(given.get(name), type(value)))
+                    name: comparison_digest(b"", _convert_argument(given.get(name), type(value)))
                     for name, value in self.arguments.items()
                 }
                 if self.matches(b"", digests | dict.fromkeys(hidden, UNKNOWN)):
                     yield call
 
 
-def _converted(value: Any, kind: type) -> Any:
+def _convert_argument(value: Any, kind: type) -> Any:
     """Return an argument that a model wrote as an instance of `kind`, if it is valid as one."""
     if type(value) is not kind:
         from pydantic import PydanticUserError, TypeAdapter  # noqa: PLC0415 - slow to import

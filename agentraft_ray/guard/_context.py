@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
-from agentraft_ray._util.blocking import awaited, user_threads
+from agentraft_ray._util.blocking import maybe_await, user_threads
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray.guard._calls import CallQuery, IndexedCalls
 from agentraft_ray.guard._tools import (
@@ -200,7 +200,7 @@ class GuardTrace(_BaseTrace):
 
     async def _read(self, request: Read) -> Any:
         try:
-            return await awaited(self.reader(request))
+            return await maybe_await(self.reader(request))
         except Exception as error:
             self._reads.note_error(error)
             raise
@@ -213,7 +213,7 @@ class GuardTrace(_BaseTrace):
             if not inspect.isawaitable(result):
                 return result
             # Use another thread, because this one may already be running an event loop.
-            return user_threads.submit(asyncio.run, awaited(result)).result()
+            return user_threads.submit(asyncio.run, maybe_await(result)).result()
         except Exception as error:
             self._reads.note_error(error)
             raise

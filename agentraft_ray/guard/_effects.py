@@ -13,7 +13,9 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 
-def gated(function: Callable[..., Any], declaration: object, name: str) -> Callable[..., Any]:
+def wrap_as_effect(
+    function: Callable[..., Any], declaration: object, name: str
+) -> Callable[..., Any]:
     """Return a wrapper that calls `function` only as a recorded effect of the running step."""
 
     @functools.wraps(function)

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar, cast, overload
 
-from agentraft_ray._providers.callers import unmetered
-from agentraft_ray._util.blocking import awaited, in_thread, is_async
+from agentraft_ray._providers.callers import suspend_metering
+from agentraft_ray._util.blocking import in_thread, is_async, maybe_await
 from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
@@ -19,7 +19,7 @@ from agentraft_ray._util.verdicts import finding_for_model, plain_answer
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, OutputRejected
 from agentraft_ray.guard._context import GuardTrace, ReadLog
-from agentraft_ray.guard._effects import gated
+from agentraft_ray.guard._effects import wrap_as_effect
 from agentraft_ray.guard._entities import EntityNames, checked_entity, entity_keys
 from agentraft_ray.guard._imports import check_imported_together, importing_module
 from agentraft_ray.guard._tools import (
@@ -117,13 +117,13 @@ class _Precondition:
         except Exception as error:  # noqa: BLE001 - a user's rule may raise anything
             if isinstance(error, OutputRejected) and reads.outage is None:
                 return replace(self._verdict(error.hint), blame=error.blame)
-            return self._failed(reads.outage or error)
+            return self._error_verdict(reads.outage or error)
         if reads.outage is not None:
-            return self._failed(reads.outage)
+            return self._error_verdict(reads.outage)
         # A read that was not awaited returns a coroutine, which is truthy, so the rule may have
         # passed by mistake.
         if reads.unfinished:
-            return self._failed(TypeError("trace.read() must be awaited in an async rule"))
+            return self._error_verdict(TypeError("trace.read() must be awaited in an async rule"))
         answer = plain_answer(answer)
         return self._passed if answer is True else self._verdict(answer)
 
@@ -137,14 +137,14 @@ class _Precondition:
             )
         if isinstance(answer, VerificationResult) and flaw_of(answer) is None:
             return _from_result(self.name, answer)
-        return self._failed(
+        return self._error_verdict(
             TypeError(
                 "a rule must return a bool, a string or a valid VerificationResult, got "
                 f"{type(answer).__name__}"
             )
         )
 
-    def _failed(self, error: Exception) -> RuleVerdict:
+    def _error_verdict(self, error: Exception) -> RuleVerdict:
         outage = outage_of(error)
         hint = (
             f"{self._hint} The rule {self.name} could not be checked "
@@ -178,7 +178,7 @@ class _VerifierRule:
             deadline_s=verdict_timeout_s(timeout_s, self.verifier),
             calls=trace.calls,
         )
-        with unmetered():
+        with suspend_metering():
             return _from_result(self.name, await ask(self.verifier, request))
 
 
@@ -387,7 +387,7 @@ class Guard:
         if names := checked_entity(entity, info):
             self._entities[info.name] = names
         declaration = DeclaredEffect(self, info.name, function, info.defaults, repeatable)
-        wrapper = gated(function, declaration, info.name)
+        wrapper = wrap_as_effect(function, declaration, info.name)
         mark(wrapper, function, declaration, info.name)
         # Only the wrapper is importable. The original would be pickled with a copy of its globals.
         self._tools[info.name] = replace(info, function=wrapper)
@@ -574,7 +574,7 @@ class DeclaredEffect:
         objections = [(verdict.rule, verdict.hint) for verdict in verdicts if not verdict.passed]
         if objections and not self.guard.shadow:
             raise blocked_error(self.name, objections)
-        return await awaited(self.function(*args, **call.keywords))
+        return await maybe_await(self.function(*args, **call.keywords))
 
 
 def effect_of(tool: object) -> DeclaredEffect | None:

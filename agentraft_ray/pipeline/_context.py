@@ -13,7 +13,7 @@ from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, ove
 
 import msgspec
 
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import effect_key
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
@@ -121,7 +121,7 @@ class BaseContext:
             cost: The usage to charge.
             is_extra: Whether to charge the usage even if it equals that of a metered SDK call.
         """
-        metered = () if is_extra or self.host is None else self.host.metered(cost)
+        metered = () if is_extra or self.host is None else self.host.claim_metered_costs(cost)
         priced = sum(call.usd is None for call in metered) if cost.usd else 0
         if metered:
             cost = Cost(0, max(0.0, cost.usd_at_least - sum(metered, FREE).usd_at_least))
@@ -535,7 +535,7 @@ def _call_unrecorded(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     Return an awaitable if an event loop is running, and the result otherwise.
     """
 
-    async def called() -> Any:
-        return await awaited(fn(*args))
+    async def call_function() -> Any:
+        return await maybe_await(fn(*args))
 
-    return called() if has_event_loop() else asyncio.run(called())
+    return call_function() if has_event_loop() else asyncio.run(call_function())

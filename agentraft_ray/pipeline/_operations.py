@@ -166,7 +166,7 @@ class AttemptHost(Protocol):
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection, or None."""
 
-    def metered(self, report: Cost) -> list[Cost]:
+    def claim_metered_costs(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""
 
     def end_with(self, error: Exception) -> None:

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import running_step
 from agentraft_ray._values.annotations import bare
 from agentraft_ray._values.output_type import OutputType
@@ -114,7 +114,7 @@ class Vote:
                 f"{self.voters!r:.200}. Write voters=[['mini', 'flash'], ['large']], for example."
             )
         object.__setattr__(self, "voters", tuple(map(tuple, stages)))
-        object.__setattr__(self, "calibration", _loaded(self.calibration, "Vote"))
+        object.__setattr__(self, "calibration", _load_error_bound(self.calibration, "Vote"))
         if self.key is not None and not accepts_arguments(self.key, 2):
             raise InvalidPipeline(
                 f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
@@ -147,7 +147,7 @@ class Vote:
         return self.calibration if isinstance(self.calibration, ErrorBound) else None
 
 
-def _loaded(calibration: object, owner: Literal["Step", "Vote"]) -> ErrorBound | None:
+def _load_error_bound(calibration: object, owner: Literal["Step", "Vote"]) -> ErrorBound | None:
     """Return the bound of a `calibration` argument."""
     bound = (
         ErrorBound.load(calibration) if isinstance(calibration, str | os.PathLike) else calibration
@@ -297,7 +297,7 @@ class Step:
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
                 "models, because stages replace retries. Repeat a stage instead."
             )
-        self.calibration = _loaded(self.calibration, "Step")
+        self.calibration = _load_error_bound(self.calibration, "Step")
         if prompt:
             self._check_voters(prompt)
         self.criticality = Criticality(self.criticality)
@@ -444,7 +444,7 @@ class Step:
         Returns:
             The function's output.
         """
-        return await awaited(self(ctx))
+        return await maybe_await(self(ctx))
 
 
 def _check_ray_options(name: str, options: Mapping[str, Any]) -> None:

@@ -11,7 +11,7 @@ from fastapi import APIRouter, Path, Query
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.coordinator._wrap import create_coordinator
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
 from agentraft_ray.evaluation._audit.sample import Judgment
@@ -124,7 +124,7 @@ async def label_audited_output(
             check_may_correct(services.approvers, principal)
             with suppress(RunExpired, RunNotFound):
                 if compiled := await services.pipeline_of(body.run_id):
-                    coordinator = coordinator_of(compiled, client.store, client.logs.cipher)
+                    coordinator = create_coordinator(compiled, client.store, client.logs.cipher)
                     labelling = Audit(await stack.enter_async_context(coordinator), name)
         await labelling.label(
             body.run_id,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
 from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick
-from agentraft_ray._protocol.effect_answers import answers_to, selected, undoing
+from agentraft_ray._protocol.effect_answers import answers_to, select_effects, undoing
 from agentraft_ray._protocol.messages import SendBack
 from agentraft_ray._protocol.records import EffectRef, ListedEffect, Question
 from agentraft_ray._util.blocking import user_threads
@@ -244,7 +244,7 @@ async def authorized(
         output = None
         if wait.about == "result":
             check_may_correct(approvers, principal)
-        elif await run.overruled_by(command):
+        elif await run.describe_override(command):
             check_scope(principal, "overrule")
         # The rule must see an edit in its final form, which only the run's owner can compute.
         if isinstance(command, Edit) and not approvers.is_default:
@@ -295,8 +295,8 @@ async def check_may_mark_undone(
         )
     if principal.pipelines:
         listed = await read_listed(client.logs, await client.logs.fold(run_id))
-        _check_expired_children(principal, selected(listed, names))
-        for answer in undoing(selected(listed, names)):
+        _check_expired_children(principal, select_effects(listed, names))
+        for answer in undoing(select_effects(listed, names)):
             await _checked_pipeline(client, principal, answer.effect)
 
 
@@ -308,7 +308,7 @@ async def _other_steps(
     Effects of the pipeline `own` are left out. Raises Refusal if the client lacks another one.
     """
     if answer.text == "undone":
-        _check_expired_children(principal, selected(question.effects, answer.effects))
+        _check_expired_children(principal, select_effects(question.effects, answer.effects))
     answers = answers_to(question, answer.text, answer.effects)
     effects = [it.effect for it in answers if it.kind in ("same", "undone")]
     if question.unknown_effect is not None:

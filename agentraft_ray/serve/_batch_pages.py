@@ -16,7 +16,7 @@ from typing import Any, Literal, get_type_hints
 import msgspec
 from pydantic import BaseModel, Field, create_model
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
@@ -266,7 +266,7 @@ class BatchPages(AsyncBatch):
             outcome=entry.outcome,
             blocked_actions=entry.blocked,
             effects=[
-                f"{effect.name} {abbreviated(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
+                f"{effect.name} {abbreviate(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
                 for effect in entry.effects[:_MAX_FIELDS]
             ],
             answer=None if public.answer is None else preview(public.answer),
@@ -349,4 +349,4 @@ def _text(value: object, max_chars: int) -> str:
         text = "; ".join(_text(item, max_chars) for item in items_of(value)[:max_chars])
     else:
         text = text_of(value)
-    return abbreviated(text, max_chars)
+    return abbreviate(text, max_chars)

@@ -11,7 +11,7 @@ from agentraft_ray._engine.manager.needs import RunNeed, find_need
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.actors.breaker.actor import statuses_in
+from agentraft_ray.actors.breaker.actor import read_statuses
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._cluster import Cluster
@@ -73,7 +73,7 @@ class ClusterHost(Host):
         """Return the breakers' states from the cluster's latest snapshot."""
         document = await self.client.store.document(f"breakers:{self._cluster.name}")
         now = time.time()
-        return breaker_views(statuses_in(document, now) if document is not None else {}, now)
+        return breaker_views(read_statuses(document, now) if document is not None else {}, now)
 
 
 def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings) -> Opening:

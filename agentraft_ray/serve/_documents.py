@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Path, Query
 
-from agentraft_ray._providers.attachments import unpacked
+from agentraft_ray._providers.attachments import unpack_file
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.codec import decode_output
@@ -152,7 +152,7 @@ async def find_place(files: RunFiles, query: PlaceQuery) -> DocumentPlace | None
 
 def _sections(file: File) -> Iterator[tuple[str | File, range]]:
     """Yield the texts and files in a document, with the offsets or numbers of their pages."""
-    for is_file, parts in itertools.groupby(unpacked(file), lambda it: isinstance(it, File)):
+    for is_file, parts in itertools.groupby(unpack_file(file), lambda it: isinstance(it, File)):
         if is_file:
             with importing_extra("Showing a PDF or an image", "files"):
                 from agentraft_ray._providers.pages import page_numbers  # noqa: PLC0415

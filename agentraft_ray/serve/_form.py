@@ -67,7 +67,7 @@ class Form:
 
 
 async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes = b"") -> Form:
-    """Return the form for a value of a run. Apply its `FormAnswers` with `Draft.answered`.
+    """Return the form for a value of a run. Apply its `FormAnswers` with `Draft.with_answers`.
 
     `stored` is the encoded value, which has the names of its classes.
     """
@@ -119,7 +119,7 @@ class _Fields:
             is_instance = isinstance(raw, Kept) and raw.kind == "instance"
             title, raw = raw.content[:2] if is_instance else ("", raw)
             raws = raw if isinstance(raw, dict) else {}
-            cells = value | shape.omitted(value)
+            cells = value | shape.omitted_fields(value)
             parts = tuple(
                 self.of(cells[key], (*path, key), shape.part(key), raws.get(key))
                 for key in shape.parts | cells  # A vote has sorted the keys of a dict.

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import pypdfium2
 from cachetools import LRUCache, cached
 
-from agentraft_ray._providers.pages import content_of, page_numbers
+from agentraft_ray._providers.pages import page_numbers, read_content
 from agentraft_ray._values.decoders import open_pdf
 from agentraft_ray._values.file import File
 
@@ -105,7 +105,7 @@ def _spellings(value: str) -> Iterator[str]:
 )
 def _lines_of(file: File) -> list[Line]:
     lines: list[Line] = []
-    with open_pdf(content_of(file.whole), repr(file)) as document:
+    with open_pdf(read_content(file.whole), repr(file)) as document:
         for index, number in enumerate(page_numbers(file)):
             with document.locked_page(number - 1) as page:
                 lines += _joined(list(_pieces(page, index)))

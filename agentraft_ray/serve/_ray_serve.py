@@ -88,7 +88,7 @@ def run(
         if cluster_settings.directory is not None:
             update["directory"] = cluster_settings.directory.resolve()
         shares = options.split((settings, cluster_settings.model_copy(update=update)))
-        application = deployment(partial(options.joined, *shares))
+        application = deployment(partial(options.join_shares, *shares))
         from ray import serve  # noqa: PLC0415
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 

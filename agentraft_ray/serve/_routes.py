@@ -16,7 +16,7 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
-from agentraft_ray._engine.observers import location_of
+from agentraft_ray._engine.observers import parse_event_id
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._result import RunStatusName
@@ -35,8 +35,8 @@ from agentraft_ray.client import (
     Transcript,
 )
 from agentraft_ray.client._decisions import RunDecisions
-from agentraft_ray.client._held import HeldDecisions
-from agentraft_ray.cluster._pipeline_references import budget_of
+from agentraft_ray.client._pending_decisions import PendingDecisions
+from agentraft_ray.cluster._pipeline_references import build_budget
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
@@ -153,7 +153,7 @@ async def deliver(
     client = services.client
     run_id = decision.run_id
     missing = await decide(client, services.approvers, principal, decision, command_id)
-    is_held = decision.wait_id in await HeldDecisions(client.logs).read()
+    is_held = decision.wait_id in await PendingDecisions(client.logs).read()
     if not is_held:
         await services.notify(run_id)
     next_step = "" if missing else await services.next_step(run_id)
@@ -549,7 +549,7 @@ async def retry_run(
     )
     await services.client.retry(
         run_id,
-        budget=budget_of(payload.budget),
+        budget=build_budget(payload.budget),
         by=principal.name,
         fresh=payload.fresh,
         undone=payload.undone,
@@ -682,7 +682,7 @@ async def follow_run(
     any server that uses the same store.
     """
     known = last_event_id or after
-    location = location_of(run_id, known)
+    location = parse_event_id(run_id, known)
     summary = await services.client.summary(run_id)
     is_over = summary.status not in {"running", "waiting"}
     if (

@@ -223,7 +223,7 @@ class FormAnswers(_Body):
 
     @property
     def answers(self) -> dict[str, Any]:
-        """The argument for `Draft.answered`."""
+        """The argument for `Draft.with_answers`."""
         return {name: Choice(index) for name, index in self.choices.items()} | self.fields
 
 

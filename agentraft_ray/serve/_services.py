@@ -20,7 +20,7 @@ from agentraft_ray._engine.manager import SCAN_INTERVAL_S, AtCapacity, RunManage
 from agentraft_ray._engine.recovery import choose_pipeline, find_pipeline
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._settings import ClusterSettings, cipher_of, store_of
+from agentraft_ray._settings import ClusterSettings, create_cipher, create_store
 from agentraft_ray._util.identity import check_new_run_id, is_batch_run
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
@@ -30,8 +30,8 @@ from agentraft_ray.breaker._scoped import ScopeStatus
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
-from agentraft_ray.client._decisions import send_held
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._decisions import send_pending
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._notify.notifier import Notifier
@@ -106,14 +106,16 @@ class Services:
         root = [run_id, *await self.client.ancestors(run_id)][-1]
         logs = self.client.logs
         compiled = await self.pipeline_of(root)
-        held = [
-            one.command for one in (await HeldDecisions(logs).read()).values() if one.run_id == root
+        pending = [
+            one.command
+            for one in (await PendingDecisions(logs).read()).values()
+            if one.run_id == root
         ]
         if compiled:
             state = await logs.fold(root)
             if refusal := find_refusal(state, compiled.plan, is_requested=False):
                 return f"This server cannot continue the run: {refusal.changed}. {refusal.remedy}"
-            if await may_continue(logs, compiled, root, held):
+            if await may_continue(logs, compiled, root, pending):
                 return ""
         return await self.client.next_step(run_id)
 
@@ -148,7 +150,7 @@ class Services:
 
     async def _send_held(self, *, waits: bool = False) -> None:
         async with self._sending:
-            for run_id in await send_held(self.client.logs, waits=waits):
+            for run_id in await send_pending(self.client.logs, waits=waits):
                 await self.notify(run_id)
 
     async def _continue(self) -> None:
@@ -170,7 +172,7 @@ def local_services(
     The pipelines are imported immediately. If there are none, the server executes no runs. Raises
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
-    notify = notifications_of(store).checked()
+    notify = notifications_of(store).validate()
     pipelines = {
         name: load_pipeline(entry.path, entry.verifier, entry.run_settings())
         for name, entry in settings.pipelines.items()
@@ -178,9 +180,9 @@ def local_services(
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        opened = store_of(store)
+        opened = create_store(store)
         await opened.open()
-        client = Client(opened, cipher_of(store), lease_ttl_s=store.lease_ttl_s)
+        client = Client(opened, create_cipher(store), lease_ttl_s=store.lease_ttl_s)
         host = LocalHost(client, pipelines, max_runs=settings.max_runs, adopt_s=settings.adopt_s)
         try:
             await host.open()
@@ -390,7 +392,7 @@ class LocalHost(Host):
 
     def _note(self, run_id: str, position: int) -> None:
         if position >= 0:
-            self.client.change_feed.moved(run_id)
+            self.client.change_feed.mark_changed(run_id)
             self.client.watch.nudge(run_id)
 
     def _note_child(self, event: Event) -> None:

@@ -19,7 +19,7 @@ with importing_extra("The HTTP server", "serve"):
     from starlette.exceptions import HTTPException
 
 from agentraft_ray import __version__
-from agentraft_ray._settings import load_settings, settings_of
+from agentraft_ray._settings import create_settings, load_settings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
@@ -56,7 +56,7 @@ def from_settings() -> FastAPI:
     """
     settings = load_settings(ServeSettings)
     reject_settings(settings, "another ASGI server", "port")
-    return create_app(settings, local_services(settings, settings_of()))
+    return create_app(settings, local_services(settings, create_settings()))
 
 
 def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:

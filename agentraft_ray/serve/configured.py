@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from agentraft_ray._settings import ClusterSettings, load_settings, settings_of
+from agentraft_ray._settings import ClusterSettings, create_settings, load_settings
 from agentraft_ray.serve._ray_serve import deployment
 from agentraft_ray.serve.settings import ServeSettings, reject_settings
 
@@ -32,4 +32,4 @@ def application(arguments: dict[str, str]) -> Any:
 def _settings(arguments: dict[str, str]) -> tuple[ServeSettings, ClusterSettings]:
     settings = load_settings(ServeSettings, **arguments)
     reject_settings(settings, "a Ray Serve configuration", "port")
-    return settings, settings_of()
+    return settings, create_settings()

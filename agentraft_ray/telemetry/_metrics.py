@@ -468,13 +468,13 @@ def stop_collecting() -> None:
 
 def _labels(labels: Mapping[str, str]) -> str:
     return (
-        "{" + ",".join(f'{name}="{_escaped(value)}"' for name, value in labels.items()) + "}"
+        "{" + ",".join(f'{name}="{_escape_label(value)}"' for name, value in labels.items()) + "}"
         if labels
         else ""
     )
 
 
-def _escaped(value: str) -> str:
+def _escape_label(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
@@ -554,7 +554,7 @@ class PipelineCounter:
         """
         self._meter.distribution(STEP_SECONDS, *self._labels[step % self._width]).observe(seconds)
 
-    def judged(self, step: int, result: VerificationResult | None) -> None:
+    def count_verdict(self, step: int, result: VerificationResult | None) -> None:
         """Count a verdict.
 
         Args:
@@ -575,7 +575,7 @@ class PipelineCounter:
             seconds
         )
 
-    def spent(self, before: Cost, after: Cost) -> None:
+    def count_cost(self, before: Cost, after: Cost) -> None:
         """Count the tokens and US dollars that an append added to a run's cost.
 
         Args:

@@ -28,7 +28,14 @@ if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, Span, SpanContext, Tracer
 
-__all__ = ["RunTrace", "current_trace", "span_context_of", "trace_text", "traced", "tracing"]
+__all__ = [
+    "RunTrace",
+    "current_trace",
+    "span_context_of",
+    "start_run_trace",
+    "trace_text",
+    "tracing",
+]
 
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:,(.*))?")
 _MAX_TEXT_CHARS = 600  # A tracestate may have up to 512 characters.
@@ -127,7 +134,7 @@ class RunTrace:
         if context is not None:
             span.add_link(context, {names.LINK: names.CONTINUES})
 
-    def dispatched(self, command: RunStep) -> str:
+    def start_attempt_span(self, command: RunStep) -> str:
         """Start the span of an attempt, and return its serialized context."""
         return (
             trace_text(self._attempt(command).get_span_context())
@@ -135,7 +142,7 @@ class RunTrace:
             else self.context
         )
 
-    def asked(self, command: Verify) -> str:
+    def start_verdict_span(self, command: Verify) -> str:
         """Start the span of a verification, and return its serialized context."""
         return (
             trace_text(self._verdict(command).get_span_context())
@@ -143,7 +150,7 @@ class RunTrace:
             else self.context
         )
 
-    def judged(self, event: VerdictReturned) -> None:
+    def end_verdict_span(self, event: VerdictReturned) -> None:
         """End the span of a verification, with the verdict as its attributes."""
         span = self._verdicts.pop(event.call.number, None)
         step = self._verified_steps.pop(event.call.number, -1)
@@ -165,7 +172,7 @@ class RunTrace:
             fail(self._api, span, _VERIFIER_FAULT)
         span.end()
 
-    def lost(self, step: int) -> None:
+    def note_worker_lost(self, step: int) -> None:
         """Add a span event for the loss of a step's worker or verifier."""
         span = self._attempts.get(step) or self._run_span
         if span is not None:
@@ -188,7 +195,7 @@ class RunTrace:
         finally:
             context.detach(token)
 
-    def appended(self, records: Sequence[Record]) -> None:
+    def on_appended(self, records: Sequence[Record]) -> None:
         """Update the spans for records that were appended to the log.
 
         A `RunParked` record (the run starts to wait) ends the run's span only if it is the last of
@@ -217,16 +224,16 @@ class RunTrace:
                     "interrupted",
                     "void",
                 ):
-                    self._called(record)
+                    self._add_call_span(record)
                 case RolledBack():
-                    self._rolled_back(record)
+                    self._note_rollback(record)
                 case RunParked() if record is records[-1]:
                     self._current_span().set_attribute(
                         names.WAITING_FOR, [wait.kind for wait in record.waits]
                     )
                     self._end_all(names.WAITING)
                 case RunFinished():
-                    self._finished(record)
+                    self._end_run_span(record)
                 case _:
                     pass
 
@@ -280,15 +287,15 @@ class RunTrace:
             start_time=started_ns,
         )
 
-    def _step(self, step: int, lineage: int | None = None) -> Span:
+    def _step(self, step: int, rollback_count: int | None = None) -> Span:
         span = self._steps.get(step)
         if span is None:
             attributes: dict[str, Any] = {
                 names.STEP_INDEX: step,
                 names.CRITICALITY: self._plan.step(step).criticality,
             }
-            if lineage is not None:
-                attributes[names.LINEAGE] = lineage
+            if rollback_count is not None:
+                attributes[names.LINEAGE] = rollback_count
             links = links_to(self._api, self._before.pop(step, None), names.CONTINUES)
             span = self._steps[step] = self._start(names.STEP, step, None, attributes, links)
         return span
@@ -335,7 +342,7 @@ class RunTrace:
             fail(self._api, span, error)
         span.end()
 
-    def _called(self, record: CallRecorded) -> None:
+    def _add_call_span(self, record: CallRecorded) -> None:
         """Create a span for a finished call, backdated by the call's duration."""
         attributes: dict[str, Any] = {names.CALL_KIND: record.kind, **_cost_attributes(record.cost)}
         if record.kind == "call":
@@ -356,7 +363,7 @@ class RunTrace:
         if len(self._before) > _MAX_REMEMBERED_STEPS:
             del self._before[next(iter(self._before))]
 
-    def _rolled_back(self, record: RolledBack) -> None:
+    def _note_rollback(self, record: RolledBack) -> None:
         removed = {step for step, _ in record.removed}
         named = [self._plan.name(step) for step in sorted(removed)]
         self._current_span().add_event(
@@ -380,7 +387,7 @@ class RunTrace:
             attempt.end()
         self._close_step(step, result)
 
-    def _finished(self, record: RunFinished) -> None:
+    def _end_run_span(self, record: RunFinished) -> None:
         span = self._current_span()
         span.set_attribute(names.OUTCOME, record.outcome)
         if record.outcome != "succeeded":
@@ -461,7 +468,7 @@ def tracing() -> Tracing | None:
     )
 
 
-def traced(plan: Plan, run_id: str, root: str) -> RunTrace | None:
+def start_run_trace(plan: Plan, run_id: str, root: str) -> RunTrace | None:
     """Return the `RunTrace` for a run that this process now owns, or None if tracing is off.
 
     `root` is the span context that was stored when the run was submitted.

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from agentraft_ray._providers.base import merged
+from agentraft_ray._providers.base import merge_options
 from agentraft_ray._providers.registry import OPENAI_DECISIONS, SYSTEM_ONE
 from agentraft_ray.testing import _wire_decisions as decisions
 from agentraft_ray.testing import _wire_streams as streams
@@ -141,10 +141,10 @@ class WireFormat(NamedTuple):
             headers = headers | more
             data = json.dumps(body).encode()
         else:
-            body = merged(self.success(reply, request), reply.fields)
+            body = merge_options(self.success(reply, request), reply.fields)
             if request.is_streamed and self.stream:
                 headers["content-type"] = self.stream.content_type
-                data = _streamed(self.stream, reply, body)
+                data = _encode_stream(self.stream, reply, body)
             else:
                 data = json.dumps(body).encode()
         return reply.status, headers | reply.headers, data
@@ -170,7 +170,7 @@ def error_body(provider: str, reply: Reply) -> dict[str, Any]:
     return (_anthropic_failure if provider == "anthropic" else _openai_failure)(reply)[1]
 
 
-def _streamed(stream: streams.StreamFormat, reply: Reply, body: dict[str, Any]) -> bytes:
+def _encode_stream(stream: streams.StreamFormat, reply: Reply, body: dict[str, Any]) -> bytes:
     data = b"".join(map(stream.encode, list(stream.events(body))[: reply.events]))
     if reply.code:
         return data + stream.encode(stream.error(reply.code, reply.message))

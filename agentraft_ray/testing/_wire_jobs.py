@@ -118,17 +118,17 @@ def _jsonl(lines: Iterable[_Json]) -> bytes:
     return b"".join(json.dumps(line, ensure_ascii=False).encode() + b"\n" for line in lines)
 
 
-def _described(call: _Call, job: ScriptedJob) -> _Json:
+def _describe_job(call: _Call, job: ScriptedJob) -> _Json:
     describe = _openai_job if job.provider == "openai" else _anthropic_job
     return describe(call.queue, job)
 
 
 def _retrieve(call: _Call) -> _Json:
-    return _described(call, _job(call))
+    return _describe_job(call, _job(call))
 
 
 def _list(call: _Call) -> _Json:
-    return _page(call, [_described(call, job) for job in _jobs(call)])
+    return _page(call, [_describe_job(call, job) for job in _jobs(call)])
 
 
 def _cancel(call: _Call) -> _Json:
@@ -136,7 +136,7 @@ def _cancel(call: _Call) -> _Json:
     if job.state != "running":
         raise _RejectedError(400, "A batch that has ended cannot be cancelled.")
     job.state = "cancelled"
-    return _described(call, job)
+    return _describe_job(call, job)
 
 
 # --- OpenAI ---

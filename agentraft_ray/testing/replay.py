@@ -51,7 +51,7 @@ class SideEffects(list[Any]):
         is_plain_call = (
             scope is not None
             and scope.cost is not None
-            and not any(outer.is_effect for outer in scope.lineage())
+            and not any(outer.is_effect for outer in scope.with_ancestors())
         )
         if (
             watcher is not None
@@ -230,10 +230,10 @@ class _Watcher:
         # Each entry holds the number of records so far, the call's run and path, and the action.
         self._actions: list[tuple[int, str, bytes, Any]] = []
         self._host = CrashingHost(self._start)
-        self._host.after_append = self._written
+        self._host.after_append = self._on_written
         if lose_result:
             self._host.before_append = lambda entry: self._crash_if_due(
-                len(self._calls) + len(_finished(_journal_records(entry)))
+                len(self._calls) + len(_finished_call_names(_journal_records(entry)))
             )
 
     async def run(self, task: Task, answer: Reviewer | None, actions: list[Any]) -> ReplayedRun:
@@ -269,9 +269,9 @@ class _Watcher:
         self._has_restarted = self.has_crashed
         return self._make_coordinator(store)
 
-    def _written(self, entry: AppendEntry) -> None:
+    def _on_written(self, entry: AppendEntry) -> None:
         records = _journal_records(entry)
-        self._calls += _finished(records)
+        self._calls += _finished_call_names(records)
         if not self.has_crashed:
             self._records += [(entry.run_id, record.path) for record in records]
         for record in records:
@@ -293,7 +293,7 @@ def _journal_records(entry: AppendEntry) -> list[CallRecorded]:
     ]
 
 
-def _finished(records: list[CallRecorded]) -> list[str]:
+def _finished_call_names(records: list[CallRecorded]) -> list[str]:
     """Return the names of the finished calls, excluding reads by guards.
 
     Those reads are not delivered to the step, and run again in each check.

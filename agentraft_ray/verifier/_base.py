@@ -19,10 +19,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
-from agentraft_ray._util.blocking import awaited, in_thread
+from agentraft_ray._util.blocking import in_thread, maybe_await
 from agentraft_ray._util.members import id_of
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray._util.tracebacks import described, text_of
+from agentraft_ray._util.tracebacks import describe_exception, text_of
 from agentraft_ray._util.verdicts import finding_id, plain_name
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import File
@@ -53,24 +53,24 @@ __all__ = [
     "Spending",
     "Verifier",
     "VerifyInput",
-    "answer_of",
+    "abstain_or_fault",
     "ask",
     "ask_now",
-    "attributed",
-    "billed",
+    "attribute_verdict",
+    "call_on_loop",
     "empty_rejection",
     "fault",
     "flaw_of",
     "is_empty",
     "is_long",
-    "listed",
     "nonblocking",
     "read_in_time",
-    "rest_of",
     "settable",
     "stop",
     "time_limit_s",
-    "undecided",
+    "with_history_list",
+    "with_remaining_time",
+    "with_spent_cost",
 ]
 
 V = TypeVar("V", bound="Verifier")
@@ -179,7 +179,7 @@ class Spending:
             async with self._turn:
                 self._check(max_cost)
                 self._permits += 1
-                total = self._held() + max_cost
+                total = self._charged_and_reserved() + max_cost
                 if exhausted := await self._request_permit(self._permits, max_cost, total):
                     resource, limit = exhausted
                     message = (
@@ -187,7 +187,7 @@ class Spending:
                     )
                     raise BudgetExhausted(message, resource=resource, limit=limit)
 
-    def _held(self) -> Cost:
+    def _charged_and_reserved(self) -> Cost:
         with _booking:
             return sum((call.cost or call.max_cost for call in self._open or ()), self._charged)
 
@@ -206,11 +206,11 @@ class Spending:
         Raises:
             BudgetExhausted: The run's budget does not cover the call. Nothing has been spent.
         """
-        with self._reserved(max_cost) as call, without_check_meter():
+        with self._reserve(max_cost) as call, without_check_meter():
             yield call
 
     @contextmanager
-    def _reserved(self, max_cost: Cost) -> Iterator[PaidCall]:
+    def _reserve(self, max_cost: Cost) -> Iterator[PaidCall]:
         call = PaidCall(max_cost)
         tallies = [self, *self._wholes()]
         with _booking:
@@ -235,7 +235,7 @@ class Spending:
     def _check(self, max_cost: Cost) -> None:
         for tally in (self, *self._wholes()):
             if tally._allowance is not None:
-                total = tally._held() + max_cost
+                total = tally._charged_and_reserved() + max_cost
                 resource = tally._allowance.short_of(total)
                 if resource:
                     left = getattr(tally._allowance, resource)
@@ -287,7 +287,7 @@ def fault(
     )
 
 
-def undecided(failure: VerifierFault, problem: str, **facts: Any) -> VerificationResult:
+def abstain_or_fault(failure: VerifierFault, problem: str, **facts: Any) -> VerificationResult:
     """Return an abstention if another verifier may do better after `failure`, else a fault."""
     is_abstention = failure.kind.advice is Advice.ASK_ANOTHER
     result = VerificationResult.abstain if is_abstention else VerificationResult.fault
@@ -299,7 +299,7 @@ def time_limit_s(request: VerifyInput, needed_s: float = 0.0) -> float:
     return max(_DEADLINE_S, needed_s) if request.deadline_s is None else request.deadline_s
 
 
-def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
+def with_spent_cost(verdict: VerificationResult, spending: Spending) -> VerificationResult:
     """Return the verdict with the cost from `spending`, unless it reports its own cost.
 
     Args:
@@ -421,7 +421,7 @@ class _Listed(VerifyInput):
 _Listed.__name__ = VerifyInput.__name__
 
 
-def listed(request: VerifyInput) -> VerifyInput:
+def with_history_list(request: VerifyInput) -> VerifyInput:
     """Return the request with its history as a list, which user code may rely on."""
     if isinstance(request.__dict__["history"], list):
         return request
@@ -430,19 +430,19 @@ def listed(request: VerifyInput) -> VerifyInput:
     return wrapped
 
 
-def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
+def _adapt_verify(verify: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `verify` so that it gets the history as a list, and runs in a thread if sync."""
     is_async = inspect.iscoroutinefunction(verify)
 
     @functools.wraps(verify)
     async def call(self: Any, request: VerifyInput) -> Any:
-        work = functools.partial(verify, self, listed(request))
-        return await metered(request, work if is_async else functools.partial(in_thread, work))
+        work = functools.partial(verify, self, with_history_list(request))
+        return await run_metered(request, work if is_async else functools.partial(in_thread, work))
 
     return call
 
 
-async def metered(request: VerifyInput, work: Callable[[], Awaitable[Any]]) -> Any:
+async def run_metered(request: VerifyInput, work: Callable[[], Awaitable[Any]]) -> Any:
     """Run the user's code, and charge its SDK calls to the request's verdict."""
     loop = _caller_loop.get() or asyncio.get_running_loop()
     return await CheckMeter(request.spending, loop, time_limit_s(request)).run(work)
@@ -573,14 +573,14 @@ User functions are still called on that loop.
 """
 
 
-async def answer_of(function: Callable[..., Any], *arguments: Any) -> Any:
+async def call_on_loop(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a quick sync or async function on the event loop, and return its result.
 
     Exceptions propagate.
     """
 
     async def call() -> Any:
-        return await awaited(function(*arguments))
+        return await maybe_await(function(*arguments))
 
     loop = _caller_loop.get()
     return await (
@@ -600,7 +600,7 @@ class Verifier(ABC):
         super().__init_subclass__(**options)
         verify = vars(cls).get("verify")
         if inspect.isfunction(verify) and not getattr(verify, "is_nonblocking", False):
-            cls.verify = _adapted(verify)  # type: ignore[method-assign]
+            cls.verify = _adapt_verify(verify)  # type: ignore[method-assign]
         inherits_shortcut = "verify_now" not in vars(cls) and cls.verify_now != Verifier.verify_now
         if verify is not None and inherits_shortcut:
             # An inherited shortcut would bypass the new `verify`.
@@ -740,10 +740,10 @@ async def ask(
             else _in_time(verifier, request)
         )
         verdict = _usable(verifier, verdict)
-        verdict = billed(verdict, request.spending)
+        verdict = with_spent_cost(verdict, request.spending)
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
-        verdict = _broken(verifier, problem, request)
-    verdict = attributed(verdict, verifier)
+        verdict = _exception_fault(verifier, problem, request)
+    verdict = attribute_verdict(verdict, verifier)
     seconds = time.perf_counter() - started
     if seconds >= _MIN_RECORDED_S and verdict.cost.seconds == 0.0:
         verdict = replace(verdict, cost=verdict.cost + Cost(0, 0.0, seconds))
@@ -768,11 +768,11 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
             return None
         verdict = _usable(verifier, verdict)
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
-        verdict = _broken(verifier, problem, request)
-    return attributed(verdict, verifier)
+        verdict = _exception_fault(verifier, problem, request)
+    return attribute_verdict(verdict, verifier)
 
 
-def attributed(verdict: VerificationResult, verifier: Verifier) -> VerificationResult:
+def attribute_verdict(verdict: VerificationResult, verifier: Verifier) -> VerificationResult:
     """Return a valid verdict of `verifier` with its name, and with the id of its finding."""
     if not verdict.verifier:
         verdict = verdict.by(verifier.name)
@@ -785,16 +785,18 @@ def attributed(verdict: VerificationResult, verifier: Verifier) -> VerificationR
     return replace(verdict, findings=(finding_id(verdict),))
 
 
-def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:
+def _exception_fault(
+    verifier: Verifier, problem: BaseException, request: VerifyInput
+) -> VerificationResult:
     return fault(
         problem,
-        f"{plain_name(verifier.name)} raised {described(problem, _MAX_REASON_CHARS)}",
+        f"{plain_name(verifier.name)} raised {describe_exception(problem, _MAX_REASON_CHARS)}",
         verifier.name,
         request.spending,
     )
 
 
-def rest_of(request: VerifyInput, started: float) -> VerifyInput:
+def with_remaining_time(request: VerifyInput, started: float) -> VerifyInput:
     """Return the request with its deadline reduced by the time since `started`.
 
     Args:

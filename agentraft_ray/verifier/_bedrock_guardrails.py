@@ -28,7 +28,7 @@ from agentraft_ray._providers.guardrails import (
 )
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.content import windows
-from agentraft_ray._values.quoting import quoted
+from agentraft_ray._values.quoting import quote_value
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import (
@@ -43,13 +43,13 @@ from agentraft_ray.verifier._base import (
     Spending,
     Verifier,
     VerifyInput,
+    abstain_or_fault,
     empty_rejection,
     is_empty,
-    listed,
     nonblocking,
     settable,
     time_limit_s,
-    undecided,
+    with_history_list,
 )
 from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._prompt import compact
@@ -196,7 +196,7 @@ class BedrockGuardrailsVerifier(Verifier):
         values = await in_thread(self._source_values, request)
         checks = await in_thread(self._checks, request, values)
         try:
-            verdict = _oversized(checks) or await self._verify_all(checks, deadline, spending)
+            verdict = _check_sizes(checks) or await self._verify_all(checks, deadline, spending)
         except BudgetExhausted as short:
             verdict = VerificationResult.fault(str(short), short_of=short.fields["resource"])
         return replace(
@@ -207,7 +207,11 @@ class BedrockGuardrailsVerifier(Verifier):
 
     def _source_values(self, request: VerifyInput) -> list[Any]:
         """Return the sources. This may read earlier outputs from the store."""
-        found = given_to(request) if self._sources is None else self._sources(listed(request))
+        found = (
+            given_to(request)
+            if self._sources is None
+            else self._sources(with_history_list(request))
+        )
         return list(found) if isinstance(found, (list, tuple, Iterator)) else [found]
 
     def _checks(self, request: VerifyInput, values: list[Any]) -> list[GroundingRequest]:
@@ -216,7 +220,7 @@ class BedrockGuardrailsVerifier(Verifier):
             dict.fromkeys(compact(value) for value in values if not is_empty(value))
         )
         goals = "\n".join(dict.fromkeys(filter(None, (request.task.goal, request.step.goal))))
-        query = goals if self._query is None else self._query(listed(request))
+        query = goals if self._query is None else self._query(with_history_list(request))
         parts = filter(
             None,
             map(
@@ -236,7 +240,7 @@ class BedrockGuardrailsVerifier(Verifier):
         for check in checks:
             result = await self._assess(check, deadline, spending)
             if isinstance(result, VerifierFault):
-                return _undecided(
+                return _abstain_or_fault(
                     result.kind, without_secrets(result.message, self._config), result
                 )
             if unusable := _unusable(result, check):
@@ -296,7 +300,7 @@ class BedrockGuardrailsVerifier(Verifier):
             return VerificationResult.ok(confidence=lowest, reasoning=reasoning, evidence=evidence)
         hint = (
             "State only what the sources support. Check the part that starts with "
-            f"{quoted(checks[part].content)}."
+            f"{quote_value(checks[part].content)}."
         )
         return VerificationResult.fail(
             ErrorType.HALLUCINATION,
@@ -321,7 +325,7 @@ def _checked_prices(prices: Mapping[str, float]) -> dict[str, float]:
     return dict(prices)
 
 
-def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
+def _check_sizes(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
     """Return an abstention if the texts are empty or exceed Bedrock's size limits.
 
     Texts are never truncated, because the score would not cover the removed part.
@@ -336,11 +340,11 @@ def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
             f"{name}=."
         )
         if len(text) > limit:
-            return _undecided(FaultKind.TOO_LONG, message)
+            return _abstain_or_fault(FaultKind.TOO_LONG, message)
         if not text:
-            return _undecided(FaultKind.REFUSED, message)
+            return _abstain_or_fault(FaultKind.REFUSED, message)
     if len(checks) > _MAX_WINDOWS:
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.TOO_LONG,
             f"the output must fit {_MAX_WINDOWS} parts of {MAX_CONTENT_CHARS} characters. Split "
             "the step.",
@@ -351,36 +355,36 @@ def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
 def _unusable(assessment: Assessment, check: GroundingRequest) -> VerificationResult | None:
     """Return a fault or an abstention if the assessment is not a complete grounding check."""
     if assessment.interventions:
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.FILTERED,
             f"the guardrail intervened because of {', '.join(assessment.interventions)}",
         )
     if not assessment.grounding:
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.BAD_REQUEST,
             "the response has no grounding score. Enable the guardrail's contextual grounding "
             "filter.",
         )
     if assessment.guarded_chars is None:
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.MALFORMED, "the response does not report how much text was checked"
         )
     if assessment.guarded_chars < len(check.content):
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.TOO_LONG,
             f"only {assessment.guarded_chars} of the output's {len(check.content)} characters "
             "were checked",
         )
     units = assessment.units.get(GROUNDING_UNITS, 0)
     if units < check.chars // UNIT_CHARS:
-        return _undecided(
+        return _abstain_or_fault(
             FaultKind.TOO_LONG,
             f"only {units} text units were processed for {check.chars} characters",
         )
     return None
 
 
-def _undecided(
+def _abstain_or_fault(
     kind: FaultKind, message: str, cause: VerifierFault | None = None
 ) -> VerificationResult:
     failure = (
@@ -388,4 +392,4 @@ def _undecided(
         if cause is None
         else msgspec.structs.replace(cause, message=message)
     )
-    return undecided(failure, "the guardrail gave no verdict")
+    return abstain_or_fault(failure, "the guardrail gave no verdict")

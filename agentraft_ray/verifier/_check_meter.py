@@ -27,7 +27,7 @@ class _Spending(Protocol):
     def _needs_permits(self) -> bool: ...
     def so_far(self) -> Cost: ...
     def permit(self, max_cost: Cost) -> Coroutine[Any, Any, None]: ...
-    def _reserved(self, max_cost: Cost) -> AbstractContextManager[Any]: ...
+    def _reserve(self, max_cost: Cost) -> AbstractContextManager[Any]: ...
 
 
 def without_check_meter() -> AbstractContextManager[None]:
@@ -103,7 +103,7 @@ class CheckMeter:
         try:
             if self._spending._needs_permits:
                 await self._wait_for_permit(request, costs.most)
-            permit = _Permit(costs, self._spending._reserved(costs.most))
+            permit = _Permit(costs, self._spending._reserve(costs.most))
         except BudgetExhausted as error:
             self._exhausted = error
             raise
@@ -131,7 +131,7 @@ class CheckMeter:
     def note_overload(self) -> None:
         """Do nothing, because the verdict reports an outage."""
 
-    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+    def note_replay(self, request: ModelRequest, response: ModelResponse) -> None:
         """Do nothing, because a replayed response is free."""
 
     def note_raised(self, error: Exception) -> None:
@@ -149,7 +149,7 @@ class _Permit:
     def sending(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def streaming(self) -> None:
+    def note_streaming(self) -> None:
         return None
 
     def charge(self, response: ModelResponse | None) -> None:

@@ -17,13 +17,13 @@ from agentraft_ray._providers import (
     check_base_url,
     without_secrets,
 )
-from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._providers.decisions import (
     DecisionClient,
     DecisionQuestion,
     ModelDecision,
+    add_advice,
     class_question,
-    explained,
     warn_about_alias,
 )
 from agentraft_ray._providers.prices import Billing
@@ -40,11 +40,11 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import (
     Spending,
     VerifyInput,
+    abstain_or_fault,
     empty_rejection,
     nonblocking,
     settable,
     time_limit_s,
-    undecided,
 )
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import CLASSES, JudgeSources, decision_state
@@ -201,7 +201,7 @@ class DecisionVerifier(ThresholdVerifier):
             return empty_rejection(self.name)
         started = time.perf_counter()
         spending = request.spending.part()
-        asked: _Request | VerificationResult = await in_thread(self._request_for, request)
+        asked: _Request | VerificationResult = await in_thread(self._build_request, request)
         if isinstance(asked, VerificationResult):
             return asked
         left_s = _TIME_SHARE * time_limit_s(request) - (time.perf_counter() - started)
@@ -214,7 +214,7 @@ class DecisionVerifier(ThresholdVerifier):
         cost = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
         return replace(verdict, verifier=self.name, cost=cost)
 
-    def _request_for(self, request: VerifyInput) -> _Request | VerificationResult:
+    def _build_request(self, request: VerifyInput) -> _Request | VerificationResult:
         """Build the request. This may read files and the store."""
         own = _classes_in(request)
         if own and any(prompt.template for prompt in request.step.prompt_texts):
@@ -255,7 +255,7 @@ class DecisionVerifier(ThresholdVerifier):
         text = asked.state + "".join(map(repr, asked.questions.values()))
         max_cost = await self._billing.max_cost(text)
         await spending.permit(max_cost)
-        with spending.call(max_cost) as paid, unmetered():
+        with spending.call(max_cost) as paid, suspend_metering():
             decision = await call(config, send, left_s, max_cost.tokens)
             reply = decision.completion if isinstance(decision, ModelDecision) else decision
             paid.cost = self._billing.cost(reply, text)
@@ -265,10 +265,10 @@ class DecisionVerifier(ThresholdVerifier):
         self, asked: _Request, decision: ModelDecision | VerifierFault
     ) -> VerificationResult:
         if isinstance(decision, VerifierFault):
-            fault = explained(decision)
+            fault = add_advice(decision)
             message = without_secrets(fault.message, self._config)
             fault = msgspec.structs.replace(fault, message=message)
-            return undecided(fault, "the model gave no verdict", prompt=_PROMPT_VERSION)
+            return abstain_or_fault(fault, "the model gave no verdict", prompt=_PROMPT_VERSION)
         facts: dict[str, Any] = {
             "prompt": f"{_PROMPT_VERSION}@{decision.completion.model}",
             "evidence": (f"not shown to the model: {asked.left_out}",) if asked.left_out else (),

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from agentraft_ray._values.content import leaves, render, structured, windows
+from agentraft_ray._values.content import leaves, parse_if_json, render, windows
 from agentraft_ray._values.file import FILE_TYPES
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._selection import SearchIndex
@@ -61,7 +61,7 @@ def sentences(output: Any) -> list[Sentence]:
     >>> [sentence.text for sentence in sentences({"city": "Oslo", "isPaid": False})]
     ['city: Oslo', 'is paid: no']
     """
-    data = structured(output)
+    data = parse_if_json(output)
     if isinstance(data, str):
         return list(_split(data))
     return [
@@ -125,7 +125,7 @@ _cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
 def _values(source: Any) -> Iterator[tuple[str, str | bool | None]]:
     """Yield the path and value of each leaf, including the leaves of JSON text within a record."""
     for path, outer in leaves(source):
-        for inner, leaf in leaves(structured(outer)):
+        for inner, leaf in leaves(parse_if_json(outer)):
             yield (
                 f"{path}.{inner}",
                 leaf if leaf is None or isinstance(leaf, bool) else _text(leaf),
@@ -160,9 +160,9 @@ def _split(text: str) -> Iterator[Sentence]:
         start = marker.end() if marker else line.start()
         for end in _SENTENCE_END.finditer(text, start, line.end()):
             if _ends_sentence(text, start, end):
-                yield from _trimmed(text, start, end.end())
+                yield from _trim_span(text, start, end.end())
                 start = end.end()
-        yield from _trimmed(text, start, line.end())
+        yield from _trim_span(text, start, line.end())
 
 
 def _ends_sentence(text: str, start: int, end: re.Match[str]) -> bool:
@@ -173,7 +173,7 @@ def _ends_sentence(text: str, start: int, end: re.Match[str]) -> bool:
     return not (is_continued or _ABBREVIATION.search(before) or _ORDINAL.search(before))
 
 
-def _trimmed(text: str, start: int, end: int) -> Iterator[Sentence]:
+def _trim_span(text: str, start: int, end: int) -> Iterator[Sentence]:
     """Yield a span without surrounding spaces, in several parts if it is very long."""
     for part in windows(text[start:end], _MAX_LINE_CHARS, 0):
         if WORD.search(part):

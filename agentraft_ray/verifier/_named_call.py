@@ -10,7 +10,7 @@ from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.verifier._base import VerifyInput, listed
+from agentraft_ray.verifier._base import VerifyInput, with_history_list
 
 __all__ = ["NamedCall"]
 
@@ -65,7 +65,15 @@ class NamedCall:
         history = vars(request)["history"]
         inputs = request.task.inputs
         # The runtime's history loads only the outputs that are needed.
-        steps = history.named(self.parameters.names) if hasattr(history, "named") else dict(history)
+        steps = (
+            history.load_by_name(self.parameters.names)
+            if hasattr(history, "load_by_name")
+            else dict(history)
+        )
         self.check_names(steps, inputs)
-        own = {"output": request.output, "task": request.task, "request": listed(request)}
+        own = {
+            "output": request.output,
+            "task": request.task,
+            "request": with_history_list(request),
+        }
         return self.parameters.select({**inputs, **steps, **own})

@@ -16,8 +16,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
-from agentraft_ray._util.untrusted_text import Fence, marked, visible
-from agentraft_ray._values.content import leaves, render, structured, texts_in
+from agentraft_ray._util.untrusted_text import Fence, mark_untrusted, visible
+from agentraft_ray._values.content import leaves, parse_if_json, render, texts_in
 from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER
@@ -249,7 +249,7 @@ class JudgeSources:
             trace.text,
             tuple(map(visible, binding if first else [*dict.fromkeys(declared), *binding])),
             rubric.values(request),
-            _titled(first),
+            _prompt_sections(first),
             tuple(visible(text) for text in sent if text in other_systems),
         )
 
@@ -352,7 +352,7 @@ def _goal_of(step: str, prompts: Sequence[PromptText], are_above: bool) -> str:
     return "\n".join(goals)
 
 
-def _titled(prompts: Sequence[PromptText]) -> tuple[tuple[str, str], ...]:
+def _prompt_sections(prompts: Sequence[PromptText]) -> tuple[tuple[str, str], ...]:
     """Return the distinct system prompts and templates, sanitized and with their titles."""
     sections = [(_SYSTEM_TITLE, it.system) for it in prompts if it.system]
     for prompt in prompts:
@@ -437,7 +437,7 @@ def _find_other_system_prompts(calls: Sequence[TracedCall], output: Any) -> set[
 
 def _collect_words(value: Any) -> set[str]:
     """Return the words of the values in some data, which may be JSON text."""
-    values = (inner for _, leaf in leaves(value) for _, inner in leaves(structured(leaf)))
+    values = (inner for _, leaf in leaves(value) for _, inner in leaves(parse_if_json(leaf)))
     return {word for it in values if it is not None for word in _WORD.findall(str(it).casefold())}
 
 
@@ -513,7 +513,7 @@ def user_prompt(context: PromptContext, window: str, number: int = 1, count: int
     fence = Fence(text for section in titled for text in section)
     return "\n\n".join(
         [
-            *(f"{title}\n{marked(text)}" for title, text in context.declared),
+            *(f"{title}\n{mark_untrusted(text)}" for title, text in context.declared),
             *([_ABOUT_CALLS] if context.calls else []),
             f"The tag of the fences in this message is {fence.tag}.",
             *(it if isinstance(it, str) else fence.block(*it) for it in sections),
@@ -537,7 +537,7 @@ def decision_state(context: PromptContext, window: str, number: int = 1, count: 
     """Return the sections of a `letter_prompt`, about which a decision model answers questions."""
     sections = [_ABOUT_CALLS if context.calls else "", *_sections(context, window, number, count)]
     return "\n\n".join(
-        it if isinstance(it, str) else f"{it[0]}\n{marked(it[1])}" for it in sections if it
+        it if isinstance(it, str) else f"{it[0]}\n{mark_untrusted(it[1])}" for it in sections if it
     )
 
 

@@ -48,7 +48,7 @@ class SearchIndex:
         """Return the inverse document frequency of a stem among the lines."""
         return math.log(1 + len(self.lines) / (1 + len(self.postings.get(term, ()))))
 
-    def ranked(self, wanted: Iterable[str], max_candidates: int = _MIN_MATCHES) -> Iterator[int]:
+    def rank(self, wanted: Iterable[str], max_candidates: int = _MIN_MATCHES) -> Iterator[int]:
         """Yield the positions of the lines that share stems with `wanted`, best first.
 
         Rare stems count more, and stems that an already yielded line contains count less.
@@ -85,7 +85,7 @@ class SearchIndex:
         other lines. Each line takes its length plus `gap_chars`. One line is always chosen.
         """
         count = max(_MIN_MATCHES, max_chars // _CHARS_PER_MATCH)
-        ranked = list(itertools.islice(self.ranked(content_terms(query), _MAX_CANDIDATES), count))
+        ranked = list(itertools.islice(self.rank(content_terms(query), _MAX_CANDIDATES), count))
         neighbours = [near for at in ranked for near in (at + 1, at - 1)]
         positions = range(len(self.lines))
         chosen: list[int] = []

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from agentraft_ray._values.content import leaves, structured
+from agentraft_ray._values.content import leaves, parse_if_json
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall
 
@@ -88,7 +88,7 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
                 [leaf for _, leaf in leaves(call.arguments) if not _is_prose(leaf)],
             )
         if generated and call.kind != "question":
-            outcome = _without_echo(structured(outcome), call.arguments)
+            outcome = _without_echo(parse_if_json(outcome), call.arguments)
         yield call.name if call.is_source else f"{call.name} {call.status}", outcome
 
 
@@ -124,7 +124,7 @@ def _texts_in(values: Iterable[Any]) -> list[str]:
         inner
         for value in values
         for _, leaf in leaves(value)
-        for _, inner in leaves(structured(leaf))
+        for _, inner in leaves(parse_if_json(leaf))
     )
     return sorted(
         {str(leaf).strip() for leaf in found if leaf is not None and not isinstance(leaf, bool)}
@@ -146,11 +146,11 @@ def _without_echo(result: Any, arguments: Mapping[str, Any]) -> Any:
     parts = _texts_in([arguments])
     numbers = {_number(found[0]) for part in parts for found in _NUMBER.finditer(part)}
 
-    def stripped(value: Any, depth: int = 0) -> Any:
+    def strip_echo(value: Any, depth: int = 0) -> Any:
         if isinstance(value, Mapping) and depth < _MAX_DEPTH:
-            return {stripped(key): stripped(item, depth + 1) for key, item in value.items()}
+            return {strip_echo(key): strip_echo(item, depth + 1) for key, item in value.items()}
         if isinstance(value, (list, tuple)) and depth < _MAX_DEPTH:
-            return [stripped(item, depth + 1) for item in value]
+            return [strip_echo(item, depth + 1) for item in value]
         if isinstance(value, str):
             return _NUMBER.sub(
                 lambda found: _GAP if _number(found[0]) in numbers else found[0],
@@ -160,7 +160,7 @@ def _without_echo(result: Any, arguments: Mapping[str, Any]) -> Any:
         return None if is_number and abs(Decimal(str(value))) in numbers else value
 
     if _size(result) - _size(arguments) <= _MAX_ECHO_CHARS:
-        return stripped(result)
+        return strip_echo(result)
     if isinstance(result, Mapping):
         return {
             key: value

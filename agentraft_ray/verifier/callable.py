@@ -17,11 +17,11 @@ from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 from agentraft_ray.verifier._base import (
     Verifier,
     VerifyInput,
-    answer_of,
-    listed,
-    metered,
+    call_on_loop,
     nonblocking,
+    run_metered,
     settable,
+    with_history_list,
 )
 from agentraft_ray.verifier._named_call import NamedCall
 
@@ -106,13 +106,15 @@ class CallableVerifier(Verifier):
     async def _answer(self, request: VerifyInput) -> Any:
         if self._named is not None:
             return await self._named.answer(request)
-        return await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
+        return await (in_thread if self._blocking else call_on_loop)(
+            self._fn, with_history_list(request)
+        )
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Call the function, and convert its return value to a verdict."""
         try:
-            answer = plain_answer(await metered(request, lambda: self._answer(request)))
+            answer = plain_answer(await run_metered(request, lambda: self._answer(request)))
         except IncompleteResponse:  # The function's own model failed, and the output may be right.
             raise
         except OutputRejected as error:

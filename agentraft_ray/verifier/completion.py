@@ -7,13 +7,13 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from agentraft_ray._values.content import leaves, structured
-from agentraft_ray._values.quoting import evidence_line, quoted
+from agentraft_ray._values.content import leaves, parse_if_json
+from agentraft_ray._values.quoting import evidence_line, quote_value
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import Verifier, VerifyInput, empty_rejection, settable
-from agentraft_ray.verifier.grounding._mentions import language_of
+from agentraft_ray.verifier.grounding._mentions import detect_language
 
 __all__ = ["CompletionVerifier"]
 
@@ -126,7 +126,7 @@ class CompletionVerifier(Verifier):
         """Reject the output if the report or the trace shows unfinished work."""
         if request.is_unexpectedly_empty:
             return empty_rejection(self.name)
-        problem = next(_problems(structured(request.output), request.calls), None)
+        problem = next(_problems(parse_if_json(request.output), request.calls), None)
         if problem is None:
             return VerificationResult.ok(verifier=self.name)
         reason = evidence_line(problem.reason, problem.value)
@@ -154,7 +154,9 @@ def _problems(output: Any, calls: Sequence[TracedCall]) -> Iterator[_Problem]:
                 if last.status == "failed"
                 else "Check whether it took place before you report on it."
             )
-            yield _Problem(f"the last action {_ENDINGS[last.status]}", advice, quoted(last.name))
+            yield _Problem(
+                f"the last action {_ENDINGS[last.status]}", advice, quote_value(last.name)
+            )
     elif (
         last is not None
         and last.status != "succeeded"
@@ -165,23 +167,25 @@ def _problems(output: Any, calls: Sequence[TracedCall]) -> Iterator[_Problem]:
         yield _Problem(
             f"the report omits that this action was {last.status}",
             advice,
-            quoted(last.name),
+            quote_value(last.name),
             ErrorType.CONTRADICTION,
         )
-    if (repeated := _repeated(effects)) is not None and not _ADMITS_REPEAT.search(report):
+    if (repeated := _find_repeated_effect(effects)) is not None and not _ADMITS_REPEAT.search(
+        report
+    ):
         fact = "was requested twice and ran only once" if repeated.is_repeat else "ran twice"
         advice = f"Do not call it again. Report that it {fact}."
         yield _Problem(
             "an action was repeated with the same arguments",
             advice,
-            quoted(repeated.name),
+            quote_value(repeated.name),
             ErrorType.SCOPE_CREEP,
         )
     was_refused = any(map(_is_refusal, calls)) or (
         any(call.status == "failed" for call in calls) and _REPORTS_REFUSAL.search(report)
     )
     if isinstance(output, str) and not was_refused:
-        yield from _unfinished(
+        yield from _find_unfinished_work(
             output, has_acted=any(call.status == "succeeded" for call in effects)
         )
 
@@ -197,7 +201,7 @@ def _report(output: Any) -> str:
 
 
 def _is_english(report: str) -> bool:
-    return language_of(report) == "en" or (not language_of(report) and report.isascii())
+    return detect_language(report) == "en" or (not detect_language(report) and report.isascii())
 
 
 def _is_refusal(call: TracedCall) -> bool:
@@ -207,7 +211,7 @@ def _is_refusal(call: TracedCall) -> bool:
     return call.status in ("blocked", "refused") or (call.kind == "question" and is_no)
 
 
-def _repeated(effects: list[TracedCall]) -> TracedCall | None:
+def _find_repeated_effect(effects: list[TracedCall]) -> TracedCall | None:
     seen: set[str] = set()
     for call in effects:
         if call.status == "succeeded":
@@ -227,7 +231,7 @@ def _has(pattern: re.Pattern[str], text: str) -> bool:
     return pattern.search(text.replace("\u2019", "'")) is not None
 
 
-def _unfinished(report: str, *, has_acted: bool) -> Iterator[_Problem]:
+def _find_unfinished_work(report: str, *, has_acted: bool) -> Iterator[_Problem]:
     edges = (
         report
         if len(report) <= 2 * _EDGE_CHARS
@@ -246,14 +250,14 @@ def _unfinished(report: str, *, has_acted: bool) -> Iterator[_Problem]:
             is_stuck and sentence.endswith("?") and " else" not in sentence
         ):
             yield _Problem(
-                "the report asks a question that nobody will answer", advice, quoted(sentence)
+                "the report asks a question that nobody will answer", advice, quote_value(sentence)
             )
     for sentence in sentences[:2] + sentences[-2:]:
         if _has(_GIVES_UP, sentence):
-            yield _Problem("the report gives up", advice, quoted(sentence))
+            yield _Problem("the report gives up", advice, quote_value(sentence))
     if sentences and not has_acted and _has(_POSTPONES, sentences[-1]):
         yield _Problem(
             "the report only announces the work",
             "Do the work now, and then report the result.",
-            quoted(sentences[-1]),
+            quote_value(sentences[-1]),
         )

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Literal
 
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._util.verdicts import describe_findings, merged, plain_name
+from agentraft_ray._util.verdicts import describe_findings, merge_verdicts, plain_name
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import (
@@ -28,12 +28,12 @@ from agentraft_ray.verifier._base import (
     VerifyInput,
     ask,
     ask_now,
-    attributed,
+    attribute_verdict,
     fault,
     nonblocking,
-    rest_of,
     settable,
     stop,
+    with_remaining_time,
 )
 from agentraft_ray.verifier._checks import FunctionCheck
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
@@ -97,7 +97,7 @@ async def ask_all(
     judges = [position for position, member in enumerate(members) if member.is_judge]
     for position, member in enumerate(members):
         if position not in judges:
-            votes[position] = await _vote_of(member, rest_of(request, started))
+            votes[position] = await _ask_member(member, with_remaining_time(request, started))
     while judges:
         _, rejections, others = _tally(list(votes.values()))
         if rejections or others > spare:
@@ -106,12 +106,12 @@ async def ask_all(
             votes[position] = replace(vote, skipped=(*vote.skipped, *skipped))
             break
         due, judges = (judges, []) if is_concurrent else (judges[:1], judges[1:])
-        calls = (_vote_of(members[at], rest_of(request, started)) for at in due)
+        calls = (_ask_member(members[at], with_remaining_time(request, started)) for at in due)
         votes.update(zip(due, await asyncio.gather(*calls), strict=True))
     return votes
 
 
-async def _vote_of(member: Verifier, request: VerifyInput) -> VerificationResult:
+async def _ask_member(member: Verifier, request: VerifyInput) -> VerificationResult:
     return ask_now(member, request) or await ask(member, request)
 
 
@@ -213,7 +213,7 @@ class QuorumVerifier(CombinedVerifier):
         started = time.monotonic()
         votes: dict[int, VerificationResult] = {}
         for position, member in enumerate(self._members):
-            votes[position] = await _vote_of(member, rest_of(request, started))
+            votes[position] = await _ask_member(member, with_remaining_time(request, started))
             if self._is_settled(votes):
                 break
         return votes
@@ -269,32 +269,34 @@ class QuorumVerifier(CombinedVerifier):
 
     def _verdict(self, votes: list[VerificationResult], lost: Cost) -> VerificationResult:
         passes, rejections, _ = _tally(votes)
-        if self._passed(passes, rejections):
-            verdict = merged(votes, VerdictKind.PASS)
+        if self._has_passed(passes, rejections):
+            verdict = merge_verdicts(votes, VerdictKind.PASS)
             summary = f"{passes} of {len(self._members)} verifiers passed the output"
             reasoning = f"{summary} ({verdict.reasoning})" if verdict.reasoning else summary
-            verdict = self._named(replace(verdict, reasoning=reasoning), passes)
-        elif self._rejected(passes, rejections):
-            verdict = self._named(merged(votes, VerdictKind.REJECT), rejections)
+            verdict = self._name_verdict(replace(verdict, reasoning=reasoning), passes)
+        elif self._has_rejected(passes, rejections):
+            verdict = self._name_verdict(merge_verdicts(votes, VerdictKind.REJECT), rejections)
             # The rejection is a fact if the factual rejections alone would decide the vote.
             facts = sum(vote.is_fact for vote in votes if vote.kind is VerdictKind.REJECT)
-            verdict = replace(verdict, is_fact=verdict.is_fact and self._rejected(passes, facts))
+            verdict = replace(
+                verdict, is_fact=verdict.is_fact and self._has_rejected(passes, facts)
+            )
         elif self._rule == "veto" and self._k == len(self._members):
-            verdict = self._named(merged(votes), len(votes) - passes)
+            verdict = self._name_verdict(merge_verdicts(votes), len(votes) - passes)
         else:
-            verdict = self._undecided(votes)
+            verdict = self._undecided_verdict(votes)
         return replace(verdict, cost=verdict.cost + lost)
 
-    def _undecided(self, votes: list[VerificationResult]) -> VerificationResult:
+    def _undecided_verdict(self, votes: list[VerificationResult]) -> VerificationResult:
         passes, rejections, _ = _tally(votes)
         # Members that faulted may pass the output on a retry. Members that abstained will not,
         # which may be enough to prevent a pass.
         faults = sum(vote.kind is VerdictKind.FAULT for vote in votes)
-        can_pass = faults and self._passed(
+        can_pass = faults and self._has_passed(
             passes + faults + len(self._members) - len(votes), rejections
         )
         answer = VerificationResult.fault if can_pass else VerificationResult.abstain
-        whole = merged(votes)
+        whole = merge_verdicts(votes)
         return answer(
             f"{passes} verifiers passed and {rejections} rejected the output, but the "
             f"{self._rule} rule needs {self._k} ({describe_findings(whole)})",
@@ -310,19 +312,19 @@ class QuorumVerifier(CombinedVerifier):
             score=whole.score,
         )
 
-    def _passed(self, passes: int, rejections: int) -> bool:
+    def _has_passed(self, passes: int, rejections: int) -> bool:
         if self._rule == "veto":
             return passes >= self._k and not rejections
         return passes - (rejections if self._rule == "ahead_by" else 0) >= self._k
 
-    def _rejected(self, passes: int, rejections: int) -> bool:
+    def _has_rejected(self, passes: int, rejections: int) -> bool:
         if self._rule == "veto":
             return rejections > 0
         if self._rule == "k_of_n":
             return rejections > len(self._members) - self._k
         return rejections - passes >= self._k
 
-    def _named(self, verdict: VerificationResult, count: int) -> VerificationResult:
+    def _name_verdict(self, verdict: VerificationResult, count: int) -> VerificationResult:
         """Give a verdict a name such as ``quorum:grounding+schema``, or a count for many names."""
         is_short = count <= _MAX_NAMES or verdict.verifier.count("+") < _MAX_NAMES
         deciders = verdict.verifier if is_short else f"{count} of {len(self._members)}"
@@ -421,7 +423,7 @@ class StepVerifier(CombinedVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Run the pipeline's verifier and the step's verifier, and merge the verdicts."""
-        return _joined(await ask_all(self._both, request, is_concurrent=True))
+        return _merge_step_verdicts(await ask_all(self._both, request, is_concurrent=True))
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
         """Return the combined verdict if both verifiers respond immediately, or else None."""
@@ -431,7 +433,7 @@ class StepVerifier(CombinedVerifier):
             if verdict is None:
                 return None
             verdicts[number] = verdict
-        return _joined(verdicts)
+        return _merge_step_verdicts(verdicts)
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
@@ -448,19 +450,19 @@ class StepVerifier(CombinedVerifier):
         verdicts = {}
         for number in sorted((0, 1), key=lambda number: not decided[number]):
             verifier = self._both[number]
-            rest = rest_of(request, started)
+            rest = with_remaining_time(request, started)
             verdict = await (
-                _opinion_of(verifier, rest, decided[number])
+                _ask_second_opinion(verifier, rest, decided[number])
                 if decided[number]
                 else ask(verifier, rest)
             )
             if verdict is None:
                 return None
             verdicts[number] = verdict
-        return _joined(verdicts)
+        return _merge_step_verdicts(verdicts)
 
 
-async def _opinion_of(
+async def _ask_second_opinion(
     verifier: Verifier, request: VerifyInput, previous: str
 ) -> VerificationResult | None:
     try:
@@ -468,11 +470,11 @@ async def _opinion_of(
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
         reason = f"{plain_name(verifier.name)} raised {brief(problem)}"
         verdict = fault(problem, reason, verifier.name, request.spending)
-    return verdict and attributed(verdict, verifier)
+    return verdict and attribute_verdict(verdict, verifier)
 
 
-def _joined(verdicts: dict[int, VerificationResult]) -> VerificationResult:
+def _merge_step_verdicts(verdicts: dict[int, VerificationResult]) -> VerificationResult:
     """Merge the verdicts of the pipeline's verifier (0) and the step's verifier (1)."""
-    return merged(
+    return merge_verdicts(
         [it.by(_OWN + it.verifier) if number else it for number, it in sorted(verdicts.items())]
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier._base import Verifier, VerifyInput, answer_of, nonblocking, settable
+from agentraft_ray.verifier._base import Verifier, VerifyInput, call_on_loop, nonblocking, settable
 from agentraft_ray.verifier.callable import verdict_of
 
 __all__ = ["MockVerifier"]
@@ -74,7 +74,7 @@ class MockVerifier(Verifier):
                     answers[min(request.attempt, len(answers) - 1)], self.name, self._default
                 )
             )
-        answer = await answer_of(self._fn, request) if self._fn is not None else None
+        answer = await call_on_loop(self._fn, request) if self._fn is not None else None
         return _fact(
             verdict_of(self._default if answer is None else answer, self.name, ErrorType.INCOMPLETE)
         )

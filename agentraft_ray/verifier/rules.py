@@ -13,8 +13,8 @@ from functools import cached_property
 from itertools import chain
 from typing import Any, NamedTuple
 
-from agentraft_ray._values.content import leaves, pieces, render, structured, texts_in
-from agentraft_ray._values.quoting import escaped, evidence_line, quoted
+from agentraft_ray._values.content import leaves, parse_if_json, pieces, render, texts_in
+from agentraft_ray._values.quoting import escape_path, evidence_line, quote_value
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
@@ -243,7 +243,7 @@ class _Failure(NamedTuple):
         return evidence_line(self.what, self.value) if self.value else self.what
 
 
-def failure_in(request: VerifyInput) -> _Failure | None:
+def detect_failure(request: VerifyInput) -> _Failure | None:
     """Detect an output that is an error message, a refusal or an unfilled template.
 
     Return None if there is no such sign, or if the goal asks for such text.
@@ -262,7 +262,7 @@ def failure_in(request: VerifyInput) -> _Failure | None:
     for path, leaf in leaves(output) if failures else ():
         found = failures.get(str.__str__(leaf)) if isinstance(leaf, str) else None
         if found and not _FIELD_OF_ERRORS.search(path.rpartition(".")[2]):
-            return _Failure(f"{found.what} at {escaped(path)}", found.value)
+            return _Failure(f"{found.what} at {escape_path(path)}", found.value)
     return None
 
 
@@ -272,7 +272,7 @@ def _refusal(reply: str) -> _Failure | None:
     head = _excuse(reply) if len(reply) <= _MAX_EXCUSE_CHARS else None
     if head is None or head["error"] or _OWN_PROBLEM.match(reply):
         return None
-    return _Failure("a refusal", quoted(reply[: head.end()].strip()))
+    return _Failure("a refusal", quote_value(reply[: head.end()].strip()))
 
 
 def _goals(request: VerifyInput) -> str:
@@ -282,9 +282,9 @@ def _goals(request: VerifyInput) -> str:
 def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Failure | None:
     """Return a failure if the text starts like an error report or contains a traceback."""
     if _TRACEBACK in text and _TRACEBACK_LINE.search(text) and not _explains_traceback(text):
-        return _Failure("a Python traceback", quoted(_TRACEBACK))
+        return _Failure("a Python traceback", quote_value(_TRACEBACK))
     if is_all and len(text) <= _MAX_NO_VALUE_CHARS and text.rstrip().endswith((":", "：")):
-        return _Failure("an introduction with nothing after it", quoted(text.strip()))
+        return _Failure("an introduction with nothing after it", quote_value(text.strip()))
     head = None
     if (
         not text[:1].isalnum()
@@ -299,24 +299,24 @@ def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Fa
         and (head := _REPORTED.match(text)) is None
         and not _ABOUT_ERRORS.search(_goals(request))
     ):
-        head = _raised(text) or _LABEL.fullmatch(text)
+        head = _match_error_message(text) or _LABEL.fullmatch(text)
         if (
             is_all
             and text.startswith("{")
             and len(text) <= _MAX_OBJECT_CHARS
-            and _is_error_object(structured(text))
+            and _is_error_object(parse_if_json(text))
         ):
             return _Failure("an error object")
     if head is None and is_all and len(text) <= _MAX_EXCUSE_CHARS:
         head = _excuse(text)
     return (
-        _Failure("an error message or a refusal", quoted(text[: head.end()].strip()))
+        _Failure("an error message or a refusal", quote_value(text[: head.end()].strip()))
         if head
         else None
     )
 
 
-def _raised(text: str) -> re.Match[str] | None:
+def _match_error_message(text: str) -> re.Match[str] | None:
     """Match the start of an error message, but not an explanation or ordinary prose."""
     head = _RAISED.match(text)
     if head is None or _EXPLANATION.match(text, head.end()):
@@ -391,7 +391,7 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
         or _is_requested(found[0], request)
     ):
         return None
-    return _Failure("text with a leftover template marker", quoted(found.group()))
+    return _Failure("text with a leftover template marker", quote_value(found.group()))
 
 
 def _is_requested(marker: str, request: VerifyInput) -> bool:
@@ -552,7 +552,7 @@ class RulesVerifier(Verifier):
         ):
             return empty_rejection(self.name)
         found = (
-            failure_in(request)
+            detect_failure(request)
             if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float)))
             else None
         )

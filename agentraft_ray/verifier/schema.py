@@ -18,7 +18,7 @@ from agentraft_ray._util.extras import importing_extra, install_command
 from agentraft_ray._values.annotations import classes_within, field_types, is_typed_dict, parts_of
 from agentraft_ray._values.content import leaves, plain, strict_json
 from agentraft_ray._values.instances import IS_MISSING, TypeMismatch, is_data_class
-from agentraft_ray._values.quoting import escaped, evidence_line, quoted, quoted_leaves
+from agentraft_ray._values.quoting import escape_path, evidence_line, quote_value, quoted_leaves
 from agentraft_ray._values.validation import TypeValidator, is_multiple
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
@@ -61,7 +61,7 @@ class _Flaw(NamedTuple):
     value: str = ""  # The offending value, already quoted.
 
     def __str__(self) -> str:
-        described = f"{escaped(self.path)}: {self.what}" if self.path else self.what
+        described = f"{escape_path(self.path)}: {self.what}" if self.path else self.what
         return evidence_line(described, self.value) if self.value else described
 
 
@@ -88,7 +88,7 @@ class SchemaVerifier(Verifier):
     """
 
     def __init__(self, schema: Any, *, name: str = "schema") -> None:
-        schema = self._schema = _with_nulls(_unwrapped(schema))
+        schema = self._schema = _with_nulls(_unwrap_schema(schema))
         self._name = name
         self._flaws = (
             _json_schema(dict(schema)) if isinstance(schema, Mapping) else _python_type(schema)
@@ -177,7 +177,7 @@ class SchemaVerifier(Verifier):
             return []
         try:
             data = (
-                _parsed(output)
+                _parse_json(output)
                 if isinstance(output, str)
                 else plain(msgspec.to_builtins(output, enc_hook=_under_aliases))
             )
@@ -205,7 +205,7 @@ class SchemaVerifier(Verifier):
         )
 
 
-def _parsed(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     try:
         return strict_json(text)
     except json.JSONDecodeError as error:
@@ -227,7 +227,7 @@ def _with_nulls(schema: Any) -> Any:
     return {"anyOf": [found, {"type": "null"}]}
 
 
-def _unwrapped(schema: Any) -> Any:
+def _unwrap_schema(schema: Any) -> Any:
     """Extract the JSON Schema from a provider's tool definition or response format."""
     while isinstance(schema, Mapping) and _STRUCTURE_KEYS.isdisjoint(schema):
         inner = next(
@@ -368,7 +368,7 @@ def _flaw_of(error: Any) -> _Flaw:
             for key in value
             if key not in known and not any(re.search(pattern, key) for pattern in patterns)
         )
-        return _Flaw(path, "has keys that are not allowed", False, quoted(next(extra, "")))
+        return _Flaw(path, "has keys that are not allowed", False, quote_value(next(extra, "")))
     problem = (
         f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
     )
@@ -380,7 +380,7 @@ def _flaw_of(error: Any) -> _Flaw:
         else:
             actual = "an array"
         return _Flaw(path, f"{problem}, got {actual}", False)
-    return _Flaw(path, f"{problem}, got", False, quoted(value, path=path))
+    return _Flaw(path, f"{problem}, got", False, quote_value(value, path=path))
 
 
 def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:

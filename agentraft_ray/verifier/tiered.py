@@ -17,10 +17,10 @@ from agentraft_ray.verifier._base import (
     Verifier,
     VerifyInput,
     ask,
-    attributed,
+    attribute_verdict,
     nonblocking,
-    rest_of,
     settable,
+    with_remaining_time,
 )
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.composite import as_verifier
@@ -132,7 +132,7 @@ class TieredVerifier(CombinedVerifier):
         escalates = (goes_above and verdict.passed) or self._is_doubtful(verdict)
         if above and escalates and verdict.kind is not VerdictKind.FAULT:
             return None
-        return _skipping(attributed(verdict, self.l1), above, goes_above)
+        return _skipping(attribute_verdict(verdict, self.l1), above, goes_above)
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
@@ -192,7 +192,7 @@ class TieredVerifier(CombinedVerifier):
                 break
             goes_above = False
             doubts.append(verdict)
-            verdict = await ask(tier, rest_of(request, started))
+            verdict = await ask(tier, with_remaining_time(request, started))
             spent = spent + verdict.cost
             # The budget would not cover a more expensive tier either, and a cheaper tier is not
             # what the step requires.
@@ -202,7 +202,7 @@ class TieredVerifier(CombinedVerifier):
                 below = verdict
             was_evaded = was_evaded or _is_evaded(verdict)
         if not verdict.short_of and not was_rejected and not (was_evaded and below.passed):
-            verdict = self._settled(below, verdict, request)
+            verdict = self._apply_fallback(below, verdict, request)
         verdict = _skipping(verdict, above, goes_above)
         for doubt in () if verdict.passed else doubts:
             verdict = replace(with_findings(verdict, doubt), score=score_of(verdict))
@@ -215,7 +215,7 @@ class TieredVerifier(CombinedVerifier):
             return True
         return score > 1.0 - limit if verdict.passed else score < limit
 
-    def _settled(
+    def _apply_fallback(
         self, below: VerificationResult, verdict: VerificationResult, request: VerifyInput
     ) -> VerificationResult:
         """Return `verdict`, or the lower tier's verdict if `on_fault` allows a fallback."""

@@ -104,8 +104,8 @@ def _name_in_store(batch: AgentRaftBatch, job: Manifest) -> str:
 
 async def _jobs(reconciler: Reconciler, resource: Manifest) -> list[Manifest]:
     """Return the Jobs that run a batch, oldest first."""
-    owners = [resource, *await reconciler.owned("CronJob", resource)]
-    jobs = [job for owner in owners for job in await reconciler.owned("Job", owner)]
+    owners = [resource, *await reconciler.list_owned("CronJob", resource)]
+    jobs = [job for owner in owners for job in await reconciler.list_owned("Job", owner)]
     return sorted(jobs, key=_creation_order)
 
 
@@ -130,11 +130,11 @@ async def _apply(
         if is_new or desired["kind"] != "Job" or "field is immutable" not in str(error):
             raise
         # The next Job has the same batch name, so it continues where this one stops.
-        for job in await reconciler.owned("Job", resource):
+        for job in await reconciler.list_owned("Job", resource):
             await reconciler.api.delete(job, "Foreground")
         return _RESTARTING
     # A suspended CronJob does not suspend the Jobs that it has started.
-    await _suspend(reconciler, await reconciler.owned("Job", live), batch.spec.suspend)
+    await _suspend(reconciler, await reconciler.list_owned("Job", live), batch.spec.suspend)
     return None
 
 
@@ -221,7 +221,7 @@ async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
         return True
     batch = AgentRaftBatch.parse(resource)
     jobs = await _jobs(reconciler, resource)
-    await _suspend(reconciler, [*await reconciler.owned("CronJob", resource), *jobs], True)
+    await _suspend(reconciler, [*await reconciler.list_owned("CronJob", resource), *jobs], True)
     # If the Job is already deleted, only the status still has the batch's name in the store.
     last = resource.get("status", {}).get("batchName")
     names = sorted({_name_in_store(batch, job) for job in jobs} | ({last} if last else set()))

@@ -35,7 +35,7 @@ async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
         await _create_secrets(reconciler, cluster)
     live = [await reconciler.ensure(item, resource) for item in desired]
     if cluster.spec.api is None:
-        for service in await reconciler.owned("RayService", resource):
+        for service in await reconciler.list_owned("RayService", resource):
             await reconciler.api.delete(service)
     state = ResourceState("Ready", "The stores and Ray are running.")
     if unready := [pair for pair in zip(desired, live, strict=True) if not _is_ready(pair[1])]:
@@ -55,7 +55,7 @@ async def set_cluster_state(
 
 async def _require_kuberay(reconciler: Reconciler) -> None:
     try:
-        await reconciler.listed("RayCluster")
+        await reconciler.list_objects("RayCluster")
     except ApiError as error:
         if error.status_code == 404:
             raise InvalidConfig(
@@ -114,7 +114,7 @@ async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
     if not has_finalizer(resource):
         return
     metadata = resource["metadata"]
-    for batch in await reconciler.listed("AgentRaftBatch", metadata["namespace"]):
+    for batch in await reconciler.list_objects("AgentRaftBatch", metadata["namespace"]):
         uses_cluster = batch["spec"]["cluster"] == metadata["name"]
         if uses_cluster and is_deleted(batch) and has_finalizer(batch):
             return  # The deleted batch still needs the store to cancel its runs.

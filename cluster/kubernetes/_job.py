@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from agentraft_ray._engine.window import undecided
+from agentraft_ray._engine.window import find_undecided_runs
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._display import leftovers
@@ -255,7 +255,7 @@ class BatchJob:
             status = await self._report()
             if status is None or status.state != "waiting":
                 return
-            if len(await undecided(self._client.store, run_ids)) < len(run_ids):
+            if len(await find_undecided_runs(self._client.store, run_ids)) < len(run_ids):
                 return
 
     async def _stop_drivers(self) -> None:

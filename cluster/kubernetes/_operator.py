@@ -97,7 +97,7 @@ class _Operator:
             return
         reconciler = Reconciler(self._api, self._settings.namespace, self._applied)
         for kind in _CONTROLLERS:
-            resources = await reconciler.listed(kind)
+            resources = await reconciler.list_objects(kind)
             await asyncio.gather(*(self._reconcile(reconciler, one) for one in resources))
         self._applied = reconciler.applied
 

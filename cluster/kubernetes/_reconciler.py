@@ -82,7 +82,7 @@ class Reconciler:
         self._lists: dict[str, list[Manifest]] = {}
         self._lock = asyncio.Lock()
 
-    async def listed(self, kind: str, namespace: str | None = None) -> list[Manifest]:
+    async def list_objects(self, kind: str, namespace: str | None = None) -> list[Manifest]:
         """List the objects of a kind that the operator manages. The list is cached for the pass."""
         async with self._lock:
             if kind not in self._lists:
@@ -94,12 +94,12 @@ class Reconciler:
 
     async def find(self, kind: str, namespace: str, name: str) -> Manifest | None:
         """Return the named object from this pass's cached list, or None if it is not there."""
-        items = await self.listed(kind, namespace)
+        items = await self.list_objects(kind, namespace)
         return next((item for item in items if item["metadata"]["name"] == name), None)
 
-    async def owned(self, kind: str, owner: Manifest) -> list[Manifest]:
+    async def list_owned(self, kind: str, owner: Manifest) -> list[Manifest]:
         """Return the objects of a kind that belong to `owner`."""
-        items = await self.listed(kind, owner["metadata"]["namespace"])
+        items = await self.list_objects(kind, owner["metadata"]["namespace"])
         return [item for item in items if is_owned(item, owner)]
 
     async def ensure(self, desired: Manifest, owner: Manifest) -> Manifest:

@@ -741,7 +741,7 @@ class Client:
         task = None if goal is None else Task(goal, inputs, id=run_id)
         subscriber = self.subscriber(compiled, run_id, task, **kwargs)
         async with asyncio.timeout(WAIT_S):
-            await subscriber.accepted(self.client_of(run_id))
+            await subscriber.submit(self.client_of(run_id))
         return subscriber
 
     async def result(self, subscriber: Subscriber) -> RunResult:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.actors.breaker.actor import BreakerActor, statuses_in
+from agentraft_ray.actors.breaker.actor import BreakerActor, read_statuses
 from agentraft_ray.actors.breaker.messages import (
     BreakerSettings,
     ProbeRequest,
@@ -115,7 +115,9 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
     await report(cluster, "abc")
     cluster.restart()
     assert await state(cluster) is OPEN
-    assert statuses_in(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
+    assert (
+        read_statuses(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
+    )
     cluster.clock.now_s += 10
     permit = await probe(cluster)
     cluster.restart()

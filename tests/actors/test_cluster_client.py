@@ -128,7 +128,7 @@ def test_events_reach_hook_after_submitter_loop_ends(
 ) -> None:
     # There is no log to read.
     monkeypatch.setattr(
-        EventSequencer, "attached", lambda self, _: setattr(self, "_is_attached", True)
+        EventSequencer, "on_attached", lambda self, _: setattr(self, "_is_attached", True)
     )
     peer, seen = FakeCoordinator(), []
 

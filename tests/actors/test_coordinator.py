@@ -591,7 +591,7 @@ async def test_submissions_wait_while_coordinator_is_full(
 
     async def wait(ctx: StepContext) -> str:
         nonlocal most
-        most = max(most, cluster.actor(cluster.coordinators[0]).manager.held)
+        most = max(most, cluster.actor(cluster.coordinators[0]).manager.run_count)
         await gate.wait()
         return "It is over."
 

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from agentraft_ray import Step, Task
-from agentraft_ray._settings import settings_of
+from agentraft_ray._settings import create_settings
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     Loaded,
@@ -28,7 +28,7 @@ from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import CoordinatorClient, Subscription
-from agentraft_ray.cluster._deployment import spec_of
+from agentraft_ray.cluster._deployment import build_spec
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled
@@ -247,7 +247,7 @@ def cluster_of(peer: FakeCoordinator) -> Cluster:
     with mock.patch.multiple(
         ray_session, job_id=str, node_id=str, actor_name=str, runtime_env=dict
     ):
-        cluster = Cluster(spec_of(settings_of(coordinators=1)), owns_ray=False)
+        cluster = Cluster(build_spec(create_settings(coordinators=1)), owns_ray=False)
     cluster._client._coordinator_clients = [client_of(peer)]
     return cluster
 

@@ -16,7 +16,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.check_ids import check_ids
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors import hosting, pipelines
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
@@ -30,7 +30,7 @@ from tests.ray.pipelines import COUNT_3
 
 
 def definition(pipeline: Pipeline) -> bytes:
-    return encode(definition_of(pipeline, None, RunSettings()))
+    return encode(build_definition(pipeline, None, RunSettings()))
 
 
 def saying(word: str) -> Pipeline:

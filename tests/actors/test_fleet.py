@@ -12,7 +12,7 @@ from agentraft_ray.actors.fleet import batching
 from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.demand import Demand
 from agentraft_ray.cluster import _model_starts
-from agentraft_ray.cluster._fleet import version_of
+from agentraft_ray.cluster._fleet import serialize_version
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier import AllOf, FleetVerifier, RulesVerifier, Scaling
@@ -125,7 +125,7 @@ async def test_fleet_verifier_faults_without_a_cluster() -> None:
 )
 def test_fleet_verifier_cannot_be_deployed(verifier: Verifier) -> None:
     with pytest.raises(InvalidConfig, match="FleetVerifier"):
-        version_of(verifier)
+        serialize_version(verifier)
 
 
 @pytest.mark.parametrize(

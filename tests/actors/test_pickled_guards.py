@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Pipeline, Step
-from agentraft_ray.actors.definitions import _pickled, _unpickled
+from agentraft_ray.actors.definitions import _pickle_definition, _unpickle_definition
 from agentraft_ray.errors import InvalidConfig
 
 SHOP = """
@@ -44,10 +44,10 @@ def test_pipeline_is_rejected_where_a_rule_is_missing(
         "step": shop.step,
     }
     value = {"pipeline": Pipeline([Step("step", steps[imported])])}
-    complete, _ = _pickled(value, "shop")
-    assert _unpickled(complete).keys() == {"pipeline"}
+    complete, _ = _pickle_definition(value, "shop")
+    assert _unpickle_definition(complete).keys() == {"pipeline"}
 
     del sys.modules[name]  # Another process imports an older version of the module.
     (tmp_path / f"{name}.py").write_text(SHOP.replace("guard.before", "# guard.before"))
     with pytest.raises(InvalidConfig, match="is_positive"):
-        _unpickled(complete)
+        _unpickle_definition(complete)

@@ -348,7 +348,7 @@ async def test_replies_arrive_while_sending_is_paused() -> None:
         # The lease becomes late just before request 3 is sent.
         pool._is_late = lambda: 3 in pool._peers[0].open
         peer.answer(returned(2, b""))
-        await until(lambda: pool.is_held, "the pool holds the request back")
+        await until(lambda: pool.is_paused, "the pool holds the request back")
         peer.answer(returned(1, b""))
         await until(lambda: 1 in seen.replies, "the reply arrives")
         assert 3 not in peer.got
@@ -357,11 +357,11 @@ async def test_replies_arrive_while_sending_is_paused() -> None:
 async def test_nothing_is_sent_while_pool_is_paused() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, _):
-        pool.hold(True)
+        pool.set_paused(True)
         pool.send(work(1))
         await asyncio.sleep(0.02)
         assert not peer.got
-        pool.hold(False)
+        pool.set_paused(False)
         await until(lambda: peer.got == [1], "the request is sent")
 
 

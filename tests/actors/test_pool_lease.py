@@ -92,7 +92,7 @@ async def test_queued_request_waits_while_lease_renewal_is_overdue() -> None:
     assert sender.cancel(1), "an unsent request can be cancelled"
     sender.send(work(2))
     lease.late = False
-    sender.hold(False)
+    sender.set_paused(False)
     await until(lambda: bool(replies), "a reply")
     assert peer.got == [2]
     sender.close()
@@ -108,7 +108,7 @@ async def test_request_is_not_resent_after_load_if_lease_renewal_is_overdue() ->
     await until(lambda: len(sender.queue) == 1, "the request is back in the queue")
     assert peer.got == [1]
     lease.late = False
-    sender.hold(False)
+    sender.set_paused(False)
     await until(lambda: bool(replies), "a reply")
     assert peer.got == [1, 1]
     sender.close()

@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray._worker.compiled_pipeline import RunSettings
-from agentraft_ray.actors.definitions import definition_of
+from agentraft_ray.actors.definitions import build_definition
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.client import Client
@@ -32,7 +32,7 @@ STRICT = offers(20)
 
 
 async def loaded(pipelines: LoadedPipelines, pipeline: Pipeline) -> LoadedPipeline:
-    hosted = await pipelines.load(encode(definition_of(pipeline, None, RunSettings())))
+    hosted = await pipelines.load(encode(build_definition(pipeline, None, RunSettings())))
     await pipelines.keep(hosted)
     return hosted
 

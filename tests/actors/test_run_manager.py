@@ -13,7 +13,7 @@ from agentraft_ray import Pipeline, RunResult, Step
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
@@ -316,7 +316,7 @@ def by_value(*steps: Step) -> CompiledPipeline:
     """Compile a pickled pipeline, which actors know only if a client registers it."""
     return load_compiled(
         encode(
-            definition_of(
+            build_definition(
                 Pipeline(list(steps)), None, RunSettings(on_breaker_open="park", limits=LIMITS)
             )
         )
@@ -757,7 +757,7 @@ async def test_run_submitted_during_drain_is_not_started(
     monkeypatch.setattr(actor.store, "admit_many", held_up)
     submitting = [asyncio.create_task(client.submit(compiled, f"run{n}")) for n in range(3)]
     await until(
-        lambda: len(actor.manager._held.admitting) == 3,
+        lambda: len(actor.manager._registry.admitting) == 3,
         "three submissions are waiting for the store",
     )
     draining = asyncio.create_task(actor.shut_down())
@@ -884,7 +884,7 @@ async def test_overdue_lease_renewal_pauses_step_dispatch(start: Start) -> None:
     await until(lambda: cluster.tally.ran, "step a starts")
     cluster.hung.add((STORE, "renew_lease"))
     actor = cluster.actor(COORDINATOR)
-    await until(lambda: actor.pools[""].is_held, "the lease renewal is overdue")
+    await until(lambda: actor.pools[""].is_paused, "the lease renewal is overdue")
     gate.set()
     await asyncio.sleep(0.1)
     assert cluster.tally.count("b") == 0

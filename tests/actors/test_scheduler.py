@@ -127,7 +127,7 @@ def scheduler_of(
 ) -> Scheduler[LiveRun]:
     executor = RemoteExecutor(lambda _: workers, verifiers or Requests())
     scheduler: Scheduler[LiveRun] = Scheduler(clock, NoCipher(), executor, Host())
-    executor.on_answer = scheduler.answered
+    executor.on_answer = scheduler.on_reply
     return scheduler
 
 
@@ -138,9 +138,9 @@ def test_permits_with_same_call_number_reach_their_own_runs() -> None:
         scheduler.adopt(run(hosted, run_id))
     first, second = hosted.breakers.asked
     assert first.call == second.call
-    scheduler.permitted(PermitGranted(first.call, "permit 1"))
+    scheduler.on_permit_reply(PermitGranted(first.call, "permit 1"))
     assert [work.run_id for work in workers.sent] == ["one"]
-    scheduler.permitted(PermitGranted(second.call, "permit 2"))
+    scheduler.on_permit_reply(PermitGranted(second.call, "permit 2"))
     assert [work.run_id for work in workers.sent] == ["one", "other"]
     assert not scheduler._asked
 
@@ -151,7 +151,7 @@ def test_permit_for_dropped_run_is_released() -> None:
     live = run(hosted, "run")
     scheduler.adopt(live)
     scheduler.drop(live)
-    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
+    scheduler.on_permit_reply(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     assert hosted.breakers.settled == [("permit", "released")]
     assert not workers.sent
 
@@ -161,7 +161,7 @@ def test_dropped_run_starts_nothing_when_worker_is_lost() -> None:
     scheduler = scheduler_of(workers)
     live = run(hosted, "run")
     scheduler.adopt(live)
-    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
+    scheduler.on_permit_reply(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     assert len(workers.sent) == 1
     scheduler.drop(live)
     scheduler.executor.lost(workers.sent[:1])
@@ -181,7 +181,7 @@ def with_outputs(
     scheduler.executor.on_answer = scheduler.feed
     scheduler.adopt(live)
     for asked in hosted.breakers.asked:
-        scheduler.permitted(PermitGranted(asked.call, "permit"))
+        scheduler.on_permit_reply(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     pairs = zip(workers.sent, map(encode_output, outputs), strict=True)
     scheduler.executor.replied(
@@ -195,7 +195,7 @@ def with_outputs(
 
 def store_appends(scheduler: Scheduler[LiveRun]) -> None:
     taken = scheduler.take_appends(10)
-    scheduler.appended(
+    scheduler.on_appended(
         taken,
         [
             AppendAnswer(
@@ -247,7 +247,7 @@ def test_undecided_inline_rules_fall_back_to_verifier_actor() -> None:
 def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: float) -> None:
     """Adopt a run whose permit is denied, and store the record that it is waiting."""
     scheduler.adopt(run(hosted, run_id))
-    scheduler.permitted(PermitDenied(hosted.breakers.asked.pop().call, "run", until))
+    scheduler.on_permit_reply(PermitDenied(hosted.breakers.asked.pop().call, "run", until))
     store_appends(scheduler)
 
 
@@ -289,7 +289,7 @@ def test_cancelled_verification_is_not_retried_after_loss() -> None:
     hosted, workers, verifiers = Hosted(CallableVerifier(lambda _: True)), Requests(), Requests()
     scheduler = scheduler_of(workers, verifiers)
     scheduler.adopt(run(hosted, "run"))
-    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
+    scheduler.on_permit_reply(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     asked = workers.sent[0]
     scheduler.executor.replied(
         [Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))]
@@ -419,7 +419,7 @@ def test_worker_cannot_reply_for_another_call(forged: str) -> None:
     scheduler, live = scheduler_of(workers, verifiers), run(hosted, "run")
     scheduler.adopt(live)
     for asked in hosted.breakers.asked:
-        scheduler.permitted(PermitGranted(asked.call, "permit"))
+        scheduler.on_permit_reply(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     first, second, third = workers.sent
     scheduler.executor.replied(

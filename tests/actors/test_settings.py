@@ -46,7 +46,7 @@ from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._providers.models import Thinking
 from agentraft_ray._providers.registry import traits_of
-from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of
+from agentraft_ray._settings import ClusterOptions, ClusterSettings, create_settings
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors.checkpoint_store import open_store
@@ -56,7 +56,7 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
-from agentraft_ray.cluster._deployment import spec_of
+from agentraft_ray.cluster._deployment import build_spec
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
@@ -654,7 +654,7 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., DeploymentSpec]
     monkeypatch.setattr(ray_session, "node_id", lambda: "this node")
     monkeypatch.setattr(ray_session, "job_id", lambda: "01000000")
     monkeypatch.setattr(ray_session, "runtime_env", dict)
-    return lambda **given: spec_of(settings_of(**given))
+    return lambda **given: build_spec(create_settings(**given))
 
 
 @pytest.mark.slow
@@ -765,7 +765,9 @@ def test_ray_options_are_passed_to_ray_init(
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", given.update)
     monkeypatch.setattr(ray_session, "on_loopback", contextlib.nullcontext)
-    ray_session.start_or_join(settings_of(num_cpus=3, dashboard=True, log_to_driver=False), None)
+    ray_session.start_or_join(
+        create_settings(num_cpus=3, dashboard=True, log_to_driver=False), None
+    )
     assert (given["num_cpus"], given["include_dashboard"], given["log_to_driver"]) == (
         3,
         True,
@@ -869,7 +871,7 @@ def test_directory_variable_cannot_be_combined_with_store_url(
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
     monkeypatch.setenv("AGENTRAFT_STORE", "redis://store:1")
     with pytest.raises(InvalidConfig, match=r"directory.*must be omitted"):
-        settings_of()
+        create_settings()
 
 
 def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
@@ -879,7 +881,7 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
     monkeypatch.setattr(ray, "is_initialized", lambda: bool(given))
     monkeypatch.setattr(ray, "init", given.update)
     monkeypatch.setattr(ray_session, "_is_on_loopback_alone", lambda _: False)
-    assert ray_session.start_or_join(settings_of(log_to_driver=False), "head:6379")
+    assert ray_session.start_or_join(create_settings(log_to_driver=False), "head:6379")
     assert given["log_to_driver"] is False
     assert "worker.logger_thread = " in inspect.getsource(ray._private.worker.connect)
     monkeypatch.setattr(
@@ -889,7 +891,7 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
         raising=False,
     )
     with pytest.raises(InvalidConfig, match="log_to_driver=False has no effect"):
-        ray_session.start_or_join(settings_of(log_to_driver=False), None)
+        ray_session.start_or_join(create_settings(log_to_driver=False), None)
 
 
 def test_external_asgi_server_rejects_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -900,7 +902,7 @@ def test_external_asgi_server_rejects_the_port(monkeypatch: pytest.MonkeyPatch) 
 
 def test_server_on_a_cluster_rejects_max_runs() -> None:
     with pytest.raises(InvalidConfig, match="max_runs must be left unset"):
-        cluster_services(ServeSettings(max_runs=7), settings_of())
+        cluster_services(ServeSettings(max_runs=7), create_settings())
 
 
 @pytest.mark.parametrize("owner", [Limits, ProviderLimits])

@@ -32,7 +32,7 @@ class Waiting:
     def reply(self, request: Request, done: Any) -> Returning:
         return Returning(request.message.ticket)
 
-    def failed(self, request: Request, error: BaseException) -> Returning:
+    def convert_error(self, request: Request, error: BaseException) -> Returning:
         return Returning(request.message.ticket)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray._worker.compiled_pipeline import RunSettings
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.errors import InvalidConfig
@@ -70,5 +70,5 @@ def test_path_cannot_name_a_function_of_another_package(library: str) -> None:
 @pytest.mark.slow
 def test_program_can_send_a_check_of_another_package_to_its_cluster() -> None:
     module = importlib.import_module("installed_shop.functions")
-    definition = definition_of("installed_shop.functions:step", module.check, RunSettings())
+    definition = build_definition("installed_shop.functions:step", module.check, RunSettings())
     assert load_compiled(encode(definition)).verifier.name == "check"

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict
 
-from agentraft_ray.agents._arguments import normalized
+from agentraft_ray.agents._arguments import normalize_arguments
 
 
 class Line(BaseModel):
@@ -57,7 +57,7 @@ def test_equivalent_arguments_normalize_equally(
     first: dict[str, Any], second: dict[str, Any], is_same: bool
 ) -> None:
     left, other = (
-        normalized({"id": "A", **arguments}, Order.model_json_schema())
+        normalize_arguments({"id": "A", **arguments}, Order.model_json_schema())
         for arguments in (first, second)
     )
     assert (repr(left) == repr(other)) is is_same
@@ -74,4 +74,4 @@ def test_equivalent_arguments_normalize_equally(
     ],
 )
 def test_keys_are_kept_if_the_schema_describes_none_of_them(schema: dict[str, Any]) -> None:
-    assert normalized({"__arg1": "5"}, schema) == {"__arg1": "5"}
+    assert normalize_arguments({"__arg1": "5"}, schema) == {"__arg1": "5"}

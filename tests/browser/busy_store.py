@@ -94,7 +94,7 @@ async def _generate_load(
 
     def note(event: Event) -> None:
         if event.position >= 0:
-            client.change_feed.moved(event.run_id)
+            client.change_feed.mark_changed(event.run_id)
 
     async with (
         wrap(moving, verifier=RulesVerifier(), store=store, on_event=note) as coordinator,
@@ -105,7 +105,7 @@ async def _generate_load(
             now = time.monotonic()
             due, last = (
                 min(
-                    MAX_IN_FLIGHT - (await coordinator.connection.manager()).held,
+                    MAX_IN_FLIGHT - (await coordinator.connection.manager()).run_count,
                     due + (now - last) * records_per_s / RECORDS,
                 ),
                 now,

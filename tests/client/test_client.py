@@ -27,7 +27,7 @@ from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.client import Client, Decision, RunFilter
 from agentraft_ray.client._log_check import audit_file
-from agentraft_ray.client._summaries import statuses_of
+from agentraft_ray.client._summaries import parse_statuses
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,
@@ -103,9 +103,9 @@ async def test_page_filters_by_status_pipeline_and_text(
     finished = [f"{name}-{number}" for number in (2, 1, 0) for name in ("bad", "memo")]
     assert await listed(client, RunFilter()) == ["wait-2", "wait-1", "wait-0", *finished]
     for wanted, found in {
-        RunFilter(statuses_of(["succeeded"])): ["memo-2", "memo-1", "memo-0"],
-        RunFilter(statuses_of(["failed", "waiting"]), text="-2"): ["wait-2", "bad-2"],
-        RunFilter(statuses_of(["running"])): [],
+        RunFilter(parse_statuses(["succeeded"])): ["memo-2", "memo-1", "memo-0"],
+        RunFilter(parse_statuses(["failed", "waiting"]), text="-2"): ["wait-2", "bad-2"],
+        RunFilter(parse_statuses(["running"])): [],
         RunFilter(pipeline="graph"): ["wait-2", "wait-1", "wait-0"],
         RunFilter(text="MEMO 1"): ["memo-1"],
     }.items():
@@ -125,7 +125,7 @@ async def test_page_filters_by_status_pipeline_and_text(
         with pytest.raises(InvalidConfig, match="not a valid cursor"):
             await client.page(after=cursor)
     with pytest.raises(InvalidConfig, match=r"status must be one of .* got 'done'"):
-        statuses_of(["done"])
+        parse_statuses(["done"])
 
 
 async def test_summary_does_not_read_the_log(store: InMemoryCheckpointStore) -> None:
@@ -584,7 +584,7 @@ async def test_feed_reports_changes_and_each_finish_once(
             if update.succeeded == 6:
                 break
         assert sorted(ended) == [f"r{number}" for number in range(5)]
-        client.change_feed.moved("waits")
+        client.change_feed.mark_changed("waits")
         await client.cancel("waits")
         async for update in updates:
             if update.cancelled:

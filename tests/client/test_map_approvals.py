@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray._engine.window import undecided
+from agentraft_ray._engine.window import find_undecided_runs
 from agentraft_ray._protocol.records import Wait, needs_human
 
 
@@ -34,7 +34,7 @@ async def test_run_is_undecided_until_inbox_has_decision() -> None:
         ids = [
             (await coordinator.run(Task("pay", id=name))).run_id for name in ("one", "two", "three")
         ]
-        assert await undecided(store, ids) == {"one", "two", "three"}
+        assert await find_undecided_runs(store, ids) == {"one", "two", "three"}
         await coordinator.accept("one", "pay")
         await coordinator.cancel("two")
-        assert await undecided(store, ids) == {"three"}
+        assert await find_undecided_runs(store, ids) == {"three"}

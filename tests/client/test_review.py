@@ -24,8 +24,8 @@ from agentraft_ray.checkpoint._encryption import EncryptingCipher
 from agentraft_ray.checkpoint._log.commands import push, stored_command
 from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
-from agentraft_ray.client._decisions import send_held
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._decisions import send_pending
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.errors import AgentRaftError, ErrorType, InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.taxonomy import VerificationResult
@@ -502,7 +502,7 @@ async def test_decision_can_be_undone_by_its_author_until_it_is_sent() -> None:
     await client.decide(Decision("r", wait.id, "reject", by="ann", note="secret", undo_s=3_600))
     page = await client.reviews.page()
     assert (page.entries, page.counts["approval"]) == ((), 0)
-    assert await send_held(client.logs, waits=False) == await client.store.inbox("r") == []
+    assert await send_pending(client.logs, waits=False) == await client.store.inbox("r") == []
     assert "secret" not in repr(client.store._tables)
     with pytest.raises(WaitEnded, match="reject by ann"):
         await client.accept("r", "refund")
@@ -531,7 +531,7 @@ async def test_held_decision_outlives_its_server(then: str, on_undecided: str) -
     else:
         await {"run": batch.run, "retry": batch.retry, "continue": batch.continue_decided}[then]()
         assert [row.output for row in await batch.rows()] == [Refund(1, "Hi")]
-    assert await HeldDecisions(client.logs).read() == {}
+    assert await PendingDecisions(client.logs).read() == {}
 
 
 async def test_run_leaves_the_held_decision_of_a_run_with_a_longer_id() -> None:
@@ -540,7 +540,7 @@ async def test_run_leaves_the_held_decision_of_a_run_with_a_longer_id() -> None:
     client, wait = coordinator.client, (await only_item(coordinator)).wait
     await client.decide(Decision("r10", wait.id, "accept", undo_s=1e-9))
     await coordinator.run(Task("t", id="r1"))
-    assert await send_held(client.logs) == ["r10"]
+    assert await send_pending(client.logs) == ["r10"]
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from agentraft_ray import (
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, Decision, ReviewItem
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -261,7 +261,7 @@ async def test_new_key_and_verifier_reuse_samples_with_their_calls(desk: Desk) -
     assert result.output == large
     assert checker.seen == [["page 1"]] * 2
     audited = await read_step(desk.client, result.run_id, "read")
-    assert [len(reply.calls) for reply in audited.replies if reply.seat] == [1, 1]
+    assert [len(reply.calls) for reply in audited.replies if reply.sample_key] == [1, 1]
 
 
 @pytest.mark.slow
@@ -471,7 +471,7 @@ async def test_cancellation_keeps_an_undoable_decision(
         await desk.client.decide(Decision(wait.run_id, wait.id, kind, by="ann", undo_s=3600))
         await handle.cancel()
         assert (await handle.result()).status == "cancelled"
-    assert not await HeldDecisions(desk.client.logs).read()
+    assert not await PendingDecisions(desk.client.logs).read()
     again = await desk.fork(nest(desk.step(OTHER, version="2")))
     [wait] = await desk.client.waits(again.run_id)
     [earlier] = (await desk.client.reviews.item(wait.run_id, wait.id)).decided

@@ -119,7 +119,7 @@ async def test_run_whose_approval_and_end_were_lost_can_be_approved_again(servic
     await service.wait_for_approval()
     replica = copy.deepcopy(service.row)
     await service.client.accept("r", "work")
-    await until(lambda: not service.manager.held)
+    await until(lambda: not service.manager.run_count)
     service.fail_over(replica)
     await service.client.accept("r", "work")
     await service.manager.resume_lost()
@@ -133,9 +133,9 @@ async def test_previous_owner_resumes_run_when_failover_loses_the_takeover(
     replica = copy.deepcopy(service.row)
     await service.claim_elsewhere()
     service.may_return.set()
-    await until(lambda: not service.manager.held)
+    await until(lambda: not service.manager.run_count)
     await service.manager.resume_lost()
-    assert not service.manager.held
+    assert not service.manager.run_count
     service.fail_over(replica)
     await service.manager.resume_lost()
     assert service.manager.holds("r")
@@ -152,10 +152,10 @@ async def test_previous_owner_detects_the_loss_of_its_records(
     await until(lambda: service.row.meta().token.epoch == 2 and "r" in service.manager.runs)
     await service.claim_elsewhere()
     service.manager.restart("r")
-    await until(lambda: not service.manager.held)
+    await until(lambda: not service.manager.run_count)
     if has_asked_again:
         await service.manager.submit([RunRequest("r", service.hosted, None)])
-        await until(lambda: not service.manager.held)
+        await until(lambda: not service.manager.run_count)
     service.fail_over(replica)
     await service.manager.resume_lost()
     await until(lambda: service.row.status == "parked")
@@ -172,7 +172,7 @@ async def test_previous_owner_checks_the_outputs_before_it_takes_a_run_back(
 
     await service.claim_elsewhere()
     service.may_return.set()
-    await until(lambda: not service.manager.held)
+    await until(lambda: not service.manager.run_count)
     monkeypatch.setattr("agentraft_ray._engine.recovery.unreadable_outputs", unreadable)
     service.store.table.release_lease("other")
     await service.manager.submit([RunRequest("r", service.hosted, None)])
@@ -186,7 +186,7 @@ async def test_previous_owner_accepts_a_new_run_with_the_same_id(
 ) -> None:
     await service.claim_elsewhere()
     service.may_return.set()
-    await until(lambda: not service.manager.held)
+    await until(lambda: not service.manager.run_count)
     del service.store.table.runs["r"]  # The run has ended elsewhere, and its id has expired.
     task = task_record(Task("other work"), LIMITS)
     if is_submitted_elsewhere:
@@ -210,7 +210,7 @@ async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
 
     monkeypatch.setattr(service.manager.recovery, "claim", claim_during_a_lapse)
     service.manager.restart("r")
-    await until(lambda: not service.manager.held or service.executions > 1)
+    await until(lambda: not service.manager.run_count or service.executions > 1)
     assert service.executions == 1
 
 

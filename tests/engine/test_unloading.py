@@ -72,7 +72,7 @@ async def test_approval_through_the_store_reaches_the_handle_and_the_hook() -> N
         assert "r" in manager.unloaded
         await coordinator.client.accept("r", "draft", by="ann")
         assert (await handle.result()).output == "The draft is ready."
-        assert not manager.held
+        assert not manager.run_count
     kinds = [event.type.value for event in events]
     assert [kinds.count(kind) for kind in ("run_start", "step_start", "step_committed")] == [1] * 3
 

@@ -322,7 +322,7 @@ BUGS |= {
     ),
     "moved_effect_runs_again": in_batch(
         "twice",
-        (Accounting, "_undecided", returns_later([])),
+        (Accounting, "_find_undecided", returns_later([])),
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),
@@ -386,7 +386,7 @@ def admits_sealed_rows(script: str) -> str:
 
 MONTH = call("prune_or_wait_a_month")
 NOT_INHERITED = (InheritedRetention, "of", uses_own_settings)
-NOT_NEEDED = (_holds, "_needed", returns_later(frozenset()))
+NOT_NEEDED = (_holds, "_find_needed_runs", returns_later(frozenset()))
 
 BUGS |= {
     "fork_has_other_retention": Mutant(

@@ -408,7 +408,7 @@ def lasting_decision() -> ScriptedRun:
     run.returns("1").raises("malformed").passes()
     run._write(encode_record(RunReopened(2, "reviewer", run.now)), "RunReopened")
     run.epoch, run.machine = 2, RunMachine(state := fold(RUN, run.log), listening=False)
-    output, inputs = state.payload_of(b"1"), state.context_digest(0)
+    output, inputs = state.create_payload(b"1"), state.context_digest(0)
     run.machine.persist(SampleKept(0, ("b", 0), inputs, "", output, (), False, run.now))
     run.receives_command("pick", 0, "1").receives_command("cancel", name="c2").reopen()
     return run.compares().compares().passes()

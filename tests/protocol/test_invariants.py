@@ -153,12 +153,12 @@ def test_cached_digest_does_not_validate_other_bytes() -> None:
                 msgspec.structs.replace(output, digest=bytes(32)),
             ):
                 state = fold(run, log[:position])
-                assert state.payload_of(output.data) == output
+                assert state.create_payload(output.data) == output
                 with pytest.raises(LogCorrupted):
                     state.apply(msgspec.structs.replace(record, output=forged), stored)
             state = fold(run, log[:position])
             state.apply(
-                msgspec.structs.replace(record, output=state.payload_of(output.data)), stored
+                msgspec.structs.replace(record, output=state.create_payload(output.data)), stored
             )
             assert state == fold(run, log[: position + 1])
 

@@ -42,7 +42,7 @@ async def answered(
 
 def breaker_state(guard: ProcessGuard, endpoint: str, limits: ProviderLimits) -> BreakerState:
     """Return the state of an endpoint's circuit breaker."""
-    breakers = guard._of(limits)
+    breakers = guard._get_or_create_breakers(limits)
     assert isinstance(breakers, LocalBreakers)
     return breakers._scoped.state(endpoint, guard._clock())
 

@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 from agentraft_ray import File, Pipeline, Step, Task, Vote, llm, wrap
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.attachments import FileLimits, load
-from agentraft_ray._providers.estimates import tokens_in
+from agentraft_ray._providers.estimates import estimate_tokens
 from agentraft_ray._providers.pages import FITS, page_images
 from agentraft_ray.errors import InvalidFile
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -105,7 +105,7 @@ async def test_nested_files_are_attached_and_estimated_as_images() -> None:
         await ask(server, "openai:a", scans=[form("1"), File(form("2"))])
     content = server.requests[0].body["messages"][0]["content"]
     assert [part["type"] for part in content] == ["text", "image_url"] * 2
-    assert 3_000 < tokens_in(content) < 3_100
+    assert 3_000 < estimate_tokens(content) < 3_100
 
 
 async def test_provider_limit_applies_before_the_request() -> None:

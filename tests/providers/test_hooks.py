@@ -30,7 +30,7 @@ from agentraft_ray._providers.hooks import (
     current_recorder,
     install_hooks,
 )
-from agentraft_ray._providers.hooks.bodies import body_of
+from agentraft_ray._providers.hooks.bodies import decode_body
 from agentraft_ray._providers.hooks.model_apis import model_request
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import OutputRejected
@@ -224,7 +224,7 @@ def test_continued_bodies_are_decoded_exactly(turns: list[Any], indent: int | No
         messages, before = (messages + added, before) if is_continued else (added, other)
         body = {"tools": before, "messages": messages, "input": other}
         content = json.dumps(body, indent=indent, separators=(",", ":")).encode()
-        assert body_of(content, recorder) == body
+        assert decode_body(content, recorder) == body
 
 
 async def test_compressed_stream_arrives_piece_by_piece() -> None:

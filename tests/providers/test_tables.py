@@ -14,7 +14,7 @@ from agentraft_ray._providers.base import (
     StopReason,
     fault_of,
 )
-from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapted
+from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapt_traits
 from agentraft_ray._providers.registry import traits_of
 from agentraft_ray._util.outages import duration_s, retry_after_s
 from agentraft_ray.errors import ErrorType
@@ -186,7 +186,7 @@ FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
 def test_option_rejected_with_400_is_removed(
     provider: str, error_message: str, changed: dict[str, object]
 ) -> None:
-    assert adapted(PROVIDERS[provider].api, FULL, error_message) == FULL._replace(**changed)  # type: ignore[arg-type]
+    assert adapt_traits(PROVIDERS[provider].api, FULL, error_message) == FULL._replace(**changed)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
@@ -195,7 +195,7 @@ def test_fallback_from_rejected_request_options_terminates(provider: str) -> Non
     traits, steps = traits_of(provider, DEFAULT_MODELS[provider]), 0
     seen = [traits]
     while (
-        (other := adapted(PROVIDERS[provider].api, traits, error_message)) is not None
+        (other := adapt_traits(PROVIDERS[provider].api, traits, error_message)) is not None
         and other not in seen
         and steps < 20
     ):

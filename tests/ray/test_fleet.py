@@ -25,7 +25,7 @@ from agentraft_ray.actors.fleet.member import FleetMember
 from agentraft_ray.actors.fleet.registry import Registry
 from agentraft_ray.actors.fleet.status import ShadowStatus
 from agentraft_ray.actors.fleet.table import FleetSettings
-from agentraft_ray.cluster._fleet import Fleet, require_models, version_of
+from agentraft_ray.cluster._fleet import Fleet, require_models, serialize_version
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import (
@@ -180,7 +180,9 @@ async def test_shadow_is_compared_and_promoted_during_a_verdict(
     outputs = ("apple", "pear", "plum")
     verdicts = [await site.verify(JUDGE, output, at) for output in outputs for at in (0, 1)]
     assert [verdict.passed for verdict in verdicts] == [False, False, True, True, True, True]
-    assert {item.verifier for item in verdicts} == {f"fleet:judge:{version_of(old).id}:{old.name}"}
+    assert {item.verifier for item in verdicts} == {
+        f"fleet:judge:{serialize_version(old).id}:{old.name}"
+    }
     await until(lambda: site.shadow().compared == 6)
     shadow = site.shadow()
     assert (shadow.agreed, shadow.newly_passed, shadow.newly_rejected) == (2, 2, 2)
@@ -195,7 +197,7 @@ async def test_shadow_is_compared_and_promoted_during_a_verdict(
     for member in (0, 1):
         verdict = await site.verify(JUDGE, "pear", member)
         assert not verdict.passed
-        assert verdict.verifier == f"fleet:judge:{version_of(new).id}:{new.name}"
+        assert verdict.verifier == f"fleet:judge:{serialize_version(new).id}:{new.name}"
     (path / "hold").unlink()
     assert (await in_flight).passed
     assert (await in_flight).verifier.endswith(old.name)

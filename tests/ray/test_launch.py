@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Task, wrap
-from agentraft_ray._settings import settings_of
+from agentraft_ray._settings import create_settings
 from agentraft_ray.actors import options
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster
@@ -173,15 +173,15 @@ def test_settings_sources_follow_precedence_order(
         "[tool.agentraft]\nworkers = 5\ncoordinators = 5\nverifiers = 5\n"
     )
     assert (
-        settings_of(workers=2).workers,
-        settings_of().workers,
-        settings_of().coordinators,
-        settings_of().verifiers,
+        create_settings(workers=2).workers,
+        create_settings().workers,
+        create_settings().coordinators,
+        create_settings().verifiers,
     ) == (2, 3, 4, 5)
     other = tmp_path / "other.toml"
     other.write_text("coordinators = 6\n")
     monkeypatch.setenv("AGENTRAFT_CONFIG", str(other))
-    assert settings_of().coordinators == 6
+    assert create_settings().coordinators == 6
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,7 @@ def test_invalid_settings_file_is_named_in_error(
     monkeypatch.chdir(tmp_path)
     (tmp_path / file_name).write_text(text)
     with pytest.raises(InvalidConfig, match=r"agentraft.toml"):
-        settings_of()
+        create_settings()
 
 
 def test_another_process_can_join_follow_approve_and_map(

@@ -10,7 +10,7 @@ import pytest
 import ray
 from ray import serve
 
-from agentraft_ray._settings import settings_of
+from agentraft_ray._settings import create_settings
 from agentraft_ray.cluster import _ray_session
 from agentraft_ray.serve import _ray_serve, configured
 from agentraft_ray.serve._auth import new_token
@@ -54,6 +54,6 @@ def test_command_serves_without_storing_secrets(
     serve.shutdown()  # The tests of the fleet start Serve without a proxy.
     monkeypatch.setattr(serve, "run", checked_run)
     monkeypatch.setattr(_ray_serve, "wait_for_stop_signal", request)
-    settings = settings_of(name="served", directory=short_directory, encryption_key=KEY)
+    settings = create_settings(name="served", directory=short_directory, encryption_key=KEY)
     monkeypatch.setattr(_ray_session, "ends_with_program", lambda: True)  # As on a local Ray.
     _ray_serve.run(ServeSettings(tokens=LINE, port=port), settings, print)

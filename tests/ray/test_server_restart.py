@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Task
-from agentraft_ray._settings import settings_of
+from agentraft_ray._settings import create_settings
 from agentraft_ray.cluster import _deployment
 from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve.settings import ServeSettings
@@ -34,7 +34,9 @@ async def test_next_server_resumes_drained_run(short_directory: Path) -> None:
     path, tally = "tests.ray.pipelines:BLOCKING_ONCE", short_directory / "tally"
     settings = ServeSettings(pipelines=[path], adopt_s=0.2)
     old, new = (
-        cluster_services(settings, settings_of(name=name, directory=short_directory, workers=1))()
+        cluster_services(
+            settings, create_settings(name=name, directory=short_directory, workers=1)
+        )()
         for name in NAMES
     )
     async with new as services:

@@ -148,7 +148,7 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert place.status_code == 403
         assert (await get("/v1/batches/b/rows")).json()["rows"][0]["disputed"] == ["date", "total"]
         (moved / "receipt-02.pdf").write_text("A secret")
-        for cached in (pages.content_of, pages.page_images):
+        for cached in (pages.read_content, pages.page_images):
             cached.cache_clear()
         assert "has changed" in (await get(own)).json()["detail"]
 

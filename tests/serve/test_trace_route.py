@@ -16,7 +16,7 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._values.quoting import evidence_line, quoted
+from agentraft_ray._values.quoting import evidence_line, quote_value
 from agentraft_ray.verifier import CallableVerifier
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, gate, served
 from tests.serve.support_desk import PIPELINES
@@ -158,7 +158,7 @@ async def test_viewing_run_again_skips_logs_of_unchanged_child_runs(
 )
 async def test_highlights_match_whole_values(output: Any, value: str, expected: list[str]) -> None:
     verdict = VerificationResult.fail(
-        ErrorType.HALLUCINATION, evidence=(evidence_line("value", quoted(value)),)
+        ErrorType.HALLUCINATION, evidence=(evidence_line("value", quote_value(value)),)
     )
     pipeline = Pipeline([Step("write", lambda ctx: output, max_retries=0)])
     async with wrap(

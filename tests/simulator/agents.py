@@ -137,7 +137,9 @@ class Agents:
             keys_of=run,
         )
         for step in steps:
-            fork = forking._folded(*forking._shared(origin, records, admitted, step, (), None))
+            fork = forking._fold_fork(
+                *forking._select_shared_records(origin, records, admitted, step, (), None)
+            )
             self.world.seen["fork after an effect"] += 1
             for name, effect in origin.effects.items():
                 if name not in fork.effects or (effect.is_over and not fork.effects[name].is_over):

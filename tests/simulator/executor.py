@@ -87,7 +87,7 @@ class SimulatedExecutor:
         run.calls.pop(number, None)
         self._world.services.cancel(run.run_id, Call(run.machine.token, number))
 
-    def spent(self, run: Run) -> Cost:
+    def collect_open_cost(self, run: Run) -> Cost:
         return FREE
 
     def receive(self, run_id: str, event: AnyEvent, step: int) -> None:
@@ -101,7 +101,7 @@ class SimulatedExecutor:
         elif run is not None:
             if (call := getattr(event, "call", None)) and call.token == run.machine.token:
                 run.calls.pop(call.number, None)
-            scheduler.answered(run, event, step)
+            scheduler.on_reply(run, event, step)
 
     def _acknowledge(self, number: int, done: asyncio.Future[CallAcknowledged | None]) -> None:
         if (reply := done.result()) is not None:
@@ -155,9 +155,9 @@ class SimulatedBreakers:
         scheduler = self._node.manager.scheduler
         if (run_id, event.call) in self._unanswered:
             self._unanswered.remove((run_id, event.call))
-            scheduler.permitted(event)
+            scheduler.on_permit_reply(event)
         elif run_id in scheduler.runs:
-            scheduler.answered(scheduler.runs[run_id], event, -1)
+            scheduler.on_reply(scheduler.runs[run_id], event, -1)
         elif isinstance(event, PermitGranted):
             self._world.services.return_permit(event)
 

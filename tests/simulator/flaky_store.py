@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint._run_store import (
     NewRun,
 )
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
-from agentraft_ray.client._held import TABLE_PREFIX
+from agentraft_ray.client._pending_decisions import TABLE_PREFIX
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from tests.simulator.scenario import LIMITS
 

@@ -388,7 +388,7 @@ def reserves_nothing(send: Any) -> Any:
 def same_lineage(start_lineage: Any) -> Any:
     def start(self: StepHistory) -> None:
         start_lineage(self)
-        self.lineage -= 1
+        self.rollback_count -= 1
 
     return start
 
@@ -459,7 +459,7 @@ def skips_the_function(_: Any) -> Any:
 
 def opens_every_gate(start_step: Any) -> Any:
     def start(run: Run, step: int) -> None:
-        gate = (step, run.state.history(step).lineage)
+        gate = (step, run.state.history(step).rollback_count)
         known = run.state.approved_to_run
         run.state.approved_to_run = {*known, gate}
         start_step(run, step)
@@ -687,7 +687,7 @@ def planted(*patches: tuple[Any, Any, Make]) -> Bug:
 
 BUGS: dict[str, Bug] = {
     "act_before_persist": planted((Scheduler, "take_appends", acts_before_the_append)),
-    "fenced_append_accepted": planted((Scheduler, "appended", ignores_fencing)),
+    "fenced_append_accepted": planted((Scheduler, "on_appended", ignores_fencing)),
     "command_lost_during_an_append": planted(
         (Scheduler, "_command", drops_commands_during_an_append)
     ),
@@ -727,8 +727,8 @@ BUGS: dict[str, Bug] = {
     "retry_written_twice": planted((LogTable, "append", writes_a_retry_again)),
     "reply_of_an_earlier_epoch": planted((RunMachine, "feed", accepts_any_token)),
     "commit_without_certificate": planted((verification, "reject", commits_rejected_outputs)),
-    "fault_is_a_pass": planted((verification, "verifier_failed", fault_passes)),
-    "named_time_not_heard": planted((verification, "verifier_failed", ignores_the_retry_time)),
+    "fault_is_a_pass": planted((verification, "on_verifier_failed", fault_passes)),
+    "named_time_not_heard": planted((verification, "on_verifier_failed", ignores_the_retry_time)),
     "late_verdict_after_rollback": planted(
         (RunMachine, "abandon_calls", remembers_closed_calls),
         (RunMachine, "feed", takes_late_verdicts),
@@ -737,13 +737,15 @@ BUGS: dict[str, Bug] = {
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
     "rollback_ignores_effects": planted((blame, "started_effects", always({}))),
     "rollback_without_a_retry": planted((RunState, "may_run_again", always(True))),
-    "lineage_stays_after_rollback": planted((StepHistory, "start_lineage", same_lineage)),
-    "attempts_restart_after_rollback": planted((StepHistory, "start_lineage", first_attempt_again)),
+    "lineage_stays_after_rollback": planted((StepHistory, "count_rollback", same_lineage)),
+    "attempts_restart_after_rollback": planted(
+        (StepHistory, "count_rollback", first_attempt_again)
+    ),
     "repeat_judged_alike": planted((verification, "verify", verifies_a_repeat_again)),
     "repeat_never_reaches_people": planted(
         (RunState, "rejected_before", treats_rejections_as_facts)
     ),
-    "retries_without_end": planted((RunState, "exhausted", always(False))),
+    "retries_without_end": planted((RunState, "is_exhausted", always(False))),
     "budget_starts_anew": planted((_APPLY, OwnerClaimed, resets_the_budget)),
     "budget_starts_anew_with_a_retry": planted((_APPLY, RunReopened, resets_the_budget)),
     "reservations_refunded_on_claim": planted((_APPLY, OwnerClaimed, refunds_on_claim)),
@@ -806,7 +808,7 @@ BUGS: dict[str, Bug] = {
     ),
     "effect_repeated_by_the_next_owner": planted((calls, "_decide", restarts_effects)),
     "last_answer_counts": planted((_APPLY, CommandTaken, uses_the_last_answer)),
-    "answers_wake_nobody": planted((dispatch, "answered", always(None))),
+    "answers_wake_nobody": planted((dispatch, "on_question_answered", always(None))),
     "children_told_after_the_end": planted((append_queue, "cancel_children", returns_later(None))),
     "children_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("children"))),
 }

@@ -83,6 +83,6 @@ def fork_with_verifiers(
     )
     admitted = forking._with_checks(admitted, origin, (), kept)
     at = plan.index_of(kept.first_missing(plan))
-    admitted, shared = forking._shared(origin, records, admitted, at, (), kept)
+    admitted, shared = forking._select_shared_records(origin, records, admitted, at, (), kept)
     is_whole = len(kept.steps) == plan.size
     return list(map(encode_record, [admitted, *shared])) if is_whole else []

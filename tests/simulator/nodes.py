@@ -117,7 +117,7 @@ class _Caller:
         self._world = world
         self._until_waiting = until_waiting
 
-    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+    def on_attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         self._check_is_durable(run_id, index)
 
     def event(self, run_id: str, announce: Announce) -> None:
@@ -128,12 +128,12 @@ class _Caller:
             self.has_ended.set()
         return not self.has_ended.is_set()
 
-    def finished(self, report: RunReport) -> None:
+    def on_finished(self, report: RunReport) -> None:
         self._check_is_durable(report.state.run_id, report.state.index)
         self._world.seen["caller receives the result"] += 1
         self.has_ended.set()
 
-    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+    def on_failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
         if not isinstance(error, AgentRaftError):
             self._world.fail(error)
         self.has_ended.set()

@@ -11,7 +11,7 @@ import redis
 from agentraft_ray import Checkpoint, Pipeline, Step, Task, wrap
 from agentraft_ray._cli.checkup import _speed
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
-from agentraft_ray.checkpoint._encryption import cipher_for
+from agentraft_ray.checkpoint._encryption import cipher_from_key
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client
@@ -35,7 +35,7 @@ async def with_key(url: str) -> AsyncIterator[Open]:
 
     def with_key(key: str | None) -> RedisCheckpointStore:
         stores.append(RedisCheckpointStore(url, prefix=prefix))
-        stores[-1].use_cipher(cipher_for(key))
+        stores[-1].use_cipher(cipher_from_key(key))
         return stores[-1]
 
     yield with_key

@@ -30,7 +30,7 @@ from agentraft_ray.checkpoint._log.labels import RunLabel
 from agentraft_ray.checkpoint._log.lineage import _Lineage
 from agentraft_ray.checkpoint.redis._archive_catalog import FileEntry
 from agentraft_ray.client._erasure.scope import ErasureScope
-from agentraft_ray.client._held import Held
+from agentraft_ray.client._pending_decisions import Held
 from agentraft_ray.coordinator._notify.notifier import _Cursor
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.pipeline import ErrorBound

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._util.tracebacks import MAX_TRACEBACK_CHARS, described, text_of
+from agentraft_ray._util.tracebacks import MAX_TRACEBACK_CHARS, describe_exception, text_of
 
 
 def share(count: int = 0) -> float:
@@ -67,7 +67,7 @@ def in_a_group() -> None:
 )
 def test_description_names_raising_line_of_nested_exception(function: Callable[[], Any]) -> None:
     error = raised_by(function)
-    assert f"ZeroDivisionError: division by zero ({HERE})" in described(error)
+    assert f"ZeroDivisionError: division by zero ({HERE})" in describe_exception(error)
     assert "in share" in text_of(error)
 
 
@@ -77,9 +77,11 @@ def test_long_exception_chain_reports_root_cause() -> None:
         outer = ValueError(f"wrapped {number}")
         outer.__cause__ = error
         error = outer
-    assert "ValueError: wrapped 8; caused by ValueError: wrapped 7" in described(error)
-    assert described(error).endswith(f"caused by ZeroDivisionError: division by zero ({HERE})")
-    assert "wrapped 3" not in described(error)
+    assert "ValueError: wrapped 8; caused by ValueError: wrapped 7" in describe_exception(error)
+    assert describe_exception(error).endswith(
+        f"caused by ZeroDivisionError: division by zero ({HERE})"
+    )
+    assert "wrapped 3" not in describe_exception(error)
 
 
 def test_failed_subprocess_description_includes_end_of_stderr() -> None:
@@ -87,8 +89,8 @@ def test_failed_subprocess_description_includes_end_of_stderr() -> None:
     error = raised_by(
         lambda: subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
     )
-    assert "returned non-zero exit status 1" in described(error)
-    assert "no space left" in described(error)
+    assert "returned non-zero exit status 1" in describe_exception(error)
+    assert "no space left" in describe_exception(error)
 
 
 def test_library_exception_names_calling_line() -> None:
@@ -96,7 +98,7 @@ def test_library_exception_names_calling_line() -> None:
         json.loads("{")
 
     line = load.__code__.co_firstlineno + 1
-    assert described(raised_by(load)).endswith(f"({__file__}:{line} in load)")
+    assert describe_exception(raised_by(load)).endswith(f"({__file__}:{line} in load)")
 
 
 def test_description_and_traceback_have_bounded_length() -> None:
@@ -107,14 +109,18 @@ def test_description_and_traceback_have_bounded_length() -> None:
             raise ValueError("x" * 100_000) from error
 
     error = raised_by(lambda: deep(50))
-    assert len(described(error)) <= 2_000
-    assert f"({__file__}:" in described(error)
+    assert len(describe_exception(error)) <= 2_000
+    assert f"({__file__}:" in describe_exception(error)
     assert len(text_of(error)) <= MAX_TRACEBACK_CHARS
 
 
 def test_exception_with_lone_surrogate_can_be_logged() -> None:
     error = raised_by(lambda: int("\ud800"))
-    for text in (described(error), text_of(error), described(ValueError("\ud800"))):
+    for text in (
+        describe_exception(error),
+        text_of(error),
+        describe_exception(ValueError("\ud800")),
+    ):
         assert text.encode()
 
 
@@ -124,7 +130,7 @@ def test_credentials_in_urls_and_headers_are_redacted() -> None:
         raise OSError(f"GET {url} gave 403 (Authorization: Bearer geheim.geheim)")
 
     error = raised_by(fetch)
-    for text in (described(error), text_of(error)):
+    for text in (describe_exception(error), text_of(error)):
         assert "geheim" not in text
         assert (
             "https://ann:***@api.example.com/v1/rows?page=2&api_key=***&X-Amz-Signature=*** "

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray._values.quoting import MASK, MAX_QUOTED_CHARS, quoted
+from agentraft_ray._values.quoting import MASK, MAX_QUOTED_CHARS, quote_value
 from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import (
     GroundingVerifier,
@@ -66,7 +66,7 @@ async def test_verdict_names_only_the_offending_value(
 
 def test_quoted_value_is_bounded_and_escaped() -> None:
     value = 'a"\n\x1b[2J\u202e\U000e0041' + "z" * 500
-    text = quoted(value)
+    text = quote_value(value)
     assert text.isascii()
     assert text.isprintable()
     assert offending_values([f"quotation: {text}"]) == [value[:MAX_QUOTED_CHARS]]

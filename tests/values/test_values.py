@@ -52,7 +52,7 @@ from agentraft_ray import (
 from agentraft_ray._values import annotations
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.result_type import ReceiptType
-from agentraft_ray.actors.definitions import pickled
+from agentraft_ray.actors.definitions import pickle_with_code
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.verifier import CallableVerifier
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
@@ -816,7 +816,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 import pydantic
 from agentraft_ray import Pipeline
-from agentraft_ray.actors.definitions import definition_of
+from agentraft_ray.actors.definitions import build_definition
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.verifier import SchemaVerifier
@@ -869,7 +869,8 @@ def row(ctx) -> Row:
 
 if __name__ == "__main__":
     pipeline, verifier = Pipeline([extract, model, reads, page, box, row]), SchemaVerifier(Invoice)
-    pathlib.Path(sys.argv[1]).write_bytes(encode(definition_of(pipeline, verifier, RunSettings())))
+    data = encode(build_definition(pipeline, verifier, RunSettings()))
+    pathlib.Path(sys.argv[1]).write_bytes(data)
     print(compile_pipeline(pipeline, verifier, RunSettings()).plan.fingerprint.hex())
 """
 ELSEWHERE = """
@@ -924,7 +925,7 @@ def test_pickled_classes_keep_identity_in_original_process() -> None:
     class Plain:
         total: float
 
-    assert pickle.loads(pickled([Local, Plain])) == [Local, Plain]
+    assert pickle.loads(pickle_with_code([Local, Plain])) == [Local, Plain]
     assert Local(1).twice() == 2
 
 

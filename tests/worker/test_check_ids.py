@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task, wrap
-from agentraft_ray.actors.definitions import pickled
+from agentraft_ray.actors.definitions import pickle_with_code
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
@@ -155,7 +155,7 @@ def test_ids_are_equal_in_a_process_without_the_source(load: Load, tmp_path: Pat
     picklable = [it for it in CHECKS.values() if "cache" not in it and "msgspec" not in it]
     steps = [load(it.replace("LIMIT", "20")) for it in picklable]
     expected = [plan_of(step).checks(0) for step in steps]
-    data = pickled(steps)
+    data = pickle_with_code(steps)
     for file in tmp_path.glob("*.py"):
         file.unlink()
     program = (

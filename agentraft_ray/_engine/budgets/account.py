@@ -58,7 +58,7 @@ class Account(msgspec.Struct):
         """The amount that counts against the limits."""
         return self.spent + self.prepaid
 
-    def _exhausted(self, needed: Cost) -> tuple[str, float] | None:
+    def _find_shortfall(self, needed: Cost) -> tuple[str, float] | None:
         rule = budget.batch_shortfall if self.is_batch else budget.shortfall
         return rule(self.limits, self.used, needed)
 
@@ -69,13 +69,15 @@ class Account(msgspec.Struct):
 
     def decide_call(self, quote: Quote | None) -> Decision:
         """Decide on a call. Calls never wait for attempts, which may be waiting for them."""
-        if exhausted := self._exhausted(quote.least if quote else FREE):
+        if exhausted := self._find_shortfall(quote.least if quote else FREE):
             return exhausted
         if quote is None or not quote.may_queue:
             return "start"
         now = time.time()
-        held = sum((holds.calls for holds in self.owners.values() if holds.until > now), FREE)
-        is_full = held != FREE and budget.shortfall(self.limits, self.used + held, quote.most)
+        reserved = sum((holds.calls for holds in self.owners.values() if holds.until > now), FREE)
+        is_full = reserved != FREE and budget.shortfall(
+            self.limits, self.used + reserved, quote.most
+        )
         return "wait" if is_full else "start"
 
     def decide_attempt(self, step: str) -> Decision:
@@ -83,7 +85,7 @@ class Account(msgspec.Struct):
         if self.is_batch and self.limits.tokens is None and self.limits.usd is None:
             return "start"  # The account exists only for its prepaid replies.
         reserve = self.limits.reserved
-        if exhausted := self._exhausted(reserve):
+        if exhausted := self._find_shortfall(reserve):
             return exhausted
         running = sum((Counter(holds.attempts) for holds in self.owners.values()), Counter[str]())
         if not running:

@@ -107,7 +107,7 @@ class BudgetAccounts:
         for meter in (await self._family(run), self.batch(run.batch) if run.batch else None):
             if meter is not None and not meter.is_unlimited(run):
                 wanted = quote if decision == "start" else None
-                own = await meter.called(run, call, wanted, released)
+                own = await meter.charge_and_decide(run, call, wanted, released)
                 if own != "start" and not isinstance(decision, tuple):
                     decision = own
         return decision

@@ -146,7 +146,7 @@ class AccountMeter:
         for step, (attempt, at_start) in list(share.attempts.items()):
             if is_over or machine.attempts.get(step) is not attempt or not attempt.calls:
                 del share.attempts[step]
-                cost = _increase(at_start, budget.spent(machine))
+                cost = _increase(at_start, budget.spent_cost(machine))
                 if cost != FREE or step not in state.ready or step in state.proposed:
                     self._measured.append((attempt.spec.name, cost))
         if before != (share.charged, len(share.quotes), len(share.attempts)):
@@ -158,7 +158,7 @@ class AccountMeter:
         attempt = None if run.state.task.parent else run.machine.attempts.get(command.step)
         return await self._request(run, command.call, None, attempt)
 
-    async def called(
+    async def charge_and_decide(
         self, run: ActiveRun, call: Call, quote: Quote | None, released: Iterable[int]
     ) -> Decision:
         """Charge a running step or verdict, end its `released` quotes, and decide on a call."""
@@ -242,7 +242,7 @@ class AccountMeter:
         elif quote is not None:
             share.quotes[call, quote.number] = quote.most
         elif attempt is not None:
-            share.attempts.setdefault(attempt.step, (attempt, budget.spent(run.machine)))
+            share.attempts.setdefault(attempt.step, (attempt, budget.spent_cost(run.machine)))
 
     async def _transact(
         self,
@@ -341,7 +341,7 @@ def is_open(run: ActiveRun, call: Call) -> bool:
 
 def _own_spending(run: ActiveRun) -> Cost:
     """Return a run's spending without its child runs, which their own owners charge."""
-    cost = budget.spent(run.machine).less(run.state.of_children.charged)
+    cost = budget.spent_cost(run.machine).less(run.state.of_children.charged)
     return msgspec.structs.replace(cost, seconds=0.0)
 
 

@@ -63,7 +63,7 @@ class EntityLeases:
                 "lease. Name the argument that it changes with guard.effect(entity=...).",
                 own.request.name,
             )
-        queue = self._queue_of(own)
+        queue = self._get_or_create_queue(own)
         loop = asyncio.get_running_loop()
         until = loop.time() + _REQUEST_S
         async with queue.turn:  # Each earlier request leaves by its own, earlier deadline.
@@ -76,7 +76,7 @@ class EntityLeases:
                     async with asyncio.timeout(_POLL_S):
                         await queue.released.wait()
 
-    def _queue_of(self, own: Hold) -> _Queue:
+    def _get_or_create_queue(self, own: Hold) -> _Queue:
         # Child runs that share their parent's lease must not queue behind other runs.
         return self._queues.setdefault((own.request.keys, self._parent_of(own)), _Queue())
 
@@ -198,5 +198,5 @@ class EntityLeases:
         for table in tables:
             await table.release(end)
         if self._queues:
-            self._queue_of(own).released.set()
+            self._get_or_create_queue(own).released.set()
         return LeaseReply()

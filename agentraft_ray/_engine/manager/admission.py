@@ -9,8 +9,8 @@ from typing import Generic
 
 from agentraft_ray._engine.managed_run import ManagedRun, P, RunRequest
 from agentraft_ray._engine.manager.followers import RunFollowers
-from agentraft_ray._engine.manager.held_runs import HeldRuns
 from agentraft_ray._engine.manager.parking import RunParker
+from agentraft_ray._engine.manager.run_registry import RunRegistry
 from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import OUTAGES
 from agentraft_ray._engine.scheduler import Scheduler
@@ -39,7 +39,7 @@ class RunAdmitter(Generic[P]):
         owner: Owner,
         scheduler: Scheduler[ManagedRun[P]],
         known: AcknowledgedLogs,
-        held: HeldRuns[P],
+        registry: RunRegistry[P],
         parker: RunParker[P],
         starter: RunStarter[P],
         followers: RunFollowers[P],
@@ -48,7 +48,7 @@ class RunAdmitter(Generic[P]):
         self._owner = owner
         self._scheduler = scheduler
         self._known = known
-        self._held = held
+        self._registry = registry
         self._parker = parker
         self._starter = starter
         self._followers = followers
@@ -63,22 +63,22 @@ class RunAdmitter(Generic[P]):
         answers: dict[int, bool | AgentRaftError] = {}
         new: list[tuple[int, RunRequest[P]]] = []
         for at, request in enumerate(submissions):
-            if self._held.persistent and self._scheduler.is_draining:
-                answers[at] = self._held.closed_error(request.run_id)
-            elif request.task is None or request.run_id in self._held.active:
+            if self._registry.persistent and self._scheduler.is_draining:
+                answers[at] = self._registry.closed_error(request.run_id)
+            elif request.task is None or request.run_id in self._registry.active:
                 answers[at] = self._conflict(request) or self._followers.attach(request)
             else:
                 new.append((at, request))
         count = (
             len(new)
-            if self._held.max_runs is None
-            else await self._held.capacity_for(
+            if self._registry.max_runs is None
+            else await self._registry.wait_for_capacity(
                 [run_request for _, run_request in new], may_wait=not answers
             )
         )
         for at, _ in new[count:]:
             answers[at] = AtCapacity(
-                f"the coordinator is at its limit of {self._held.max_runs:,} runs in progress. "
+                f"the coordinator is at its limit of {self._registry.max_runs:,} runs in progress. "
                 "Submit again when some of them have ended.",
                 url="",
             )
@@ -89,7 +89,7 @@ class RunAdmitter(Generic[P]):
     def _conflict(self, request: RunRequest[P]) -> AgentRaftError | None:
         if request.task is None or request.hosted is None:
             return None
-        state = self._held.active[request.run_id].state
+        state = self._registry.active[request.run_id].state
         return find_conflict(state, request.task, request.hosted.plan)
 
     async def _admit(
@@ -104,30 +104,30 @@ class RunAdmitter(Generic[P]):
         for (at, request), admission, answer in sorted(
             zip(new, admissions, stored, strict=True), key=lambda entry: _exists(entry[2])
         ):
-            is_missed = request.run_id in self._held.missed
-            self._held.missed.discard(request.run_id)
+            is_missed = request.run_id in self._registry.missed
+            self._registry.missed.discard(request.run_id)
             try:
                 await admission.settle(answer)
             except AgentRaftError as error:
                 answers[at] = error
                 # The run may have been created anyway, under a lease that excludes other owners.
                 if isinstance(answer, OUTAGES):
-                    self._held.note(self._held.unconfirmed, request.run_id, None)
+                    self._registry.note(self._registry.unconfirmed, request.run_id, None)
                 continue
             answers[at] = admission.created
             # If the lease has lapsed, another owner may have claimed the run.
             is_ours = admission.is_claimed and self._owner.lapses == lapses
             if (
                 is_ours
-                and request.run_id not in self._held.active
-                and request.run_id not in self._held.pending
-                and request.run_id not in self._held.unloaded
+                and request.run_id not in self._registry.active
+                and request.run_id not in self._registry.pending
+                and request.run_id not in self._registry.unloaded
             ):
                 self._starter.start_new(request, admission, is_missed=is_missed)
                 continue
             # A recovery in progress may have looked for the run before it was created.
             if admission.is_claimed:
-                self._held.note(self._held.unconfirmed, request.run_id, None)
+                self._registry.note(self._registry.unconfirmed, request.run_id, None)
             self._followers.attach(request)
         return answers
 
@@ -140,7 +140,7 @@ class RunAdmitter(Generic[P]):
             else request.hosted.plan.within(request.budget)
         )
         # A known run is restored, which detects a lost log.
-        is_known = request.run_id in self._held.unloaded or self._known.get(request.run_id)
+        is_known = request.run_id in self._registry.unloaded or self._known.get(request.run_id)
         owner = "" if is_known else self._owner.id
         code = request.hosted.owner_code(request.run_id)
         return PendingSubmission(
@@ -150,14 +150,14 @@ class RunAdmitter(Generic[P]):
     async def _write_admissions(
         self, requests: Sequence[RunRequest[P]], admissions: Sequence[PendingSubmission]
     ) -> list[Admission | StoreError]:
-        admitting = self._held.admitting
+        admitting = self._registry.admitting
         new_runs = [admission.new for admission in admissions]
         for new in new_runs:
             admitting[new.run_id] = admitting.get(new.run_id, 0) + 1
         try:
             return await self._logs.admit_many(admissions)
         except asyncio.CancelledError:
-            if not self._held.persistent:
+            if not self._registry.persistent:
                 with contextlib.suppress(AgentRaftError, TimeoutError):
                     async with asyncio.timeout(self._scheduler.drain_s):
                         for request, admission in zip(requests, admissions, strict=True):

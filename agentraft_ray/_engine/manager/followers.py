@@ -18,10 +18,10 @@ from agentraft_ray._engine.managed_run import (
     RunReport,
     RunRequest,
 )
-from agentraft_ray._engine.manager.held_runs import CHUNK_RUNS, HeldRuns
 from agentraft_ray._engine.manager.inboxes import InboxReader
 from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.restoring import RunRestorer
+from agentraft_ray._engine.manager.run_registry import CHUNK_RUNS, RunRegistry
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.scheduler import Scheduler
@@ -44,7 +44,7 @@ class RunFollowers(Generic[P]):
         scheduler: Scheduler[ManagedRun[P]],
         appends: AppendQueue[ManagedRun[P]],
         tasks: BackgroundTasks,
-        held: HeldRuns[P],
+        registry: RunRegistry[P],
         inboxes: InboxReader[P],
         restorer: RunRestorer[P],
         ownership: OwnershipChecks[P],
@@ -55,7 +55,7 @@ class RunFollowers(Generic[P]):
         self._scheduler = scheduler
         self._appends = appends
         self._tasks = tasks
-        self._held = held
+        self._registry = registry
         self._inboxes = inboxes
         self._restorer = restorer
         self._ownership = ownership
@@ -69,9 +69,9 @@ class RunFollowers(Generic[P]):
         """Follow an existing run, restoring it if needed. Return False, as no run is created."""
         if request.restart:
             self._restorer.reload(request.run_id, request.hosted)
-        elif request.follower is None and request.run_id in self._held.unloaded:
+        elif request.follower is None and request.run_id in self._registry.unloaded:
             return False
-        run = self._held.active.get(request.run_id)
+        run = self._registry.active.get(request.run_id)
         if (
             run is not None
             and request.restart
@@ -115,8 +115,8 @@ class RunFollowers(Generic[P]):
 
         The follower is notified when the run has been released. See `Follower.suspends_run`.
         """
-        pending = self._held.pending.get(run_id)
-        run = self._held.active.get(run_id)
+        pending = self._registry.pending.get(run_id)
+        run = self._registry.active.get(run_id)
         if pending is not None and list(pending.followers) == [follower]:
             pending.is_released = True
             pending.is_suspended = follower.suspends_run
@@ -134,28 +134,28 @@ class RunFollowers(Generic[P]):
         Unless the manager is persistent, a run without followers is dropped as if its owner had
         died.
         """
-        pending = self._held.pending.get(run_id)
-        run = self._held.active.get(run_id)
+        pending = self._registry.pending.get(run_id)
+        run = self._registry.active.get(run_id)
         if pending is not None and follower in pending.followers:
             del pending.followers[follower]
-            if not pending.followers and not self._held.persistent:
-                self._held.remove_pending(pending.run_id)
+            if not pending.followers and not self._registry.persistent:
+                self._registry.remove_pending(pending.run_id)
                 if pending.task is not None:
                     pending.task.cancel()
         if run is not None and follower in run.followers:
             run.remove(follower)
             self._drop_if_unfollowed(run)
-        if (unloaded := self._held.unloaded.get(run_id)) is not None:
+        if (unloaded := self._registry.unloaded.get(run_id)) is not None:
             unloaded.notified = followers = unloaded.followers
             followers.pop(follower, None)
-            if not followers and not self._held.persistent:
+            if not followers and not self._registry.persistent:
                 self._restorer.remove_unloaded(run_id)
 
     def _drop_if_unfollowed(self, run: ManagedRun[P]) -> None:
         # A suspension must reach the log even if its caller is cancelled a second time.
-        if not run.followers and not self._held.persistent and not run.is_suspended:
+        if not run.followers and not self._registry.persistent and not run.is_suspended:
             self._scheduler.drop(run)
-            self._restorer.left(run)
+            self._restorer.on_run_left(run)
 
     def on_event(self, run: ManagedRun[P], announce: Announce) -> None:
         """Pass an event of a run to its followers."""
@@ -164,7 +164,7 @@ class RunFollowers(Generic[P]):
             if follower in run.followers:
                 if follower not in run.listeners:
                     run.listeners = [*run.listeners, follower]
-                follower.attached(run.run_id, run.acknowledged.index, None)
+                follower.on_attached(run.run_id, run.acknowledged.index, None)
             return
         if self._on_event is not None:
             self._on_event(run.run_id, announce)
@@ -176,8 +176,8 @@ class RunFollowers(Generic[P]):
         state = run.state
         last = run.state.plan.size - 1
         assert state.finished is not None
-        self._held.note(self._held.ended, run.run_id, None)
-        self._restorer.left(run)
+        self._registry.note(self._registry.ended, run.run_id, None)
+        self._restorer.on_run_left(run)
         if not run.followers:
             return
         has_output = state.finished.outcome == "succeeded"
@@ -189,17 +189,17 @@ class RunFollowers(Generic[P]):
             return
         report = RunReport(state, output, run.commits, run)
         for follower in run.followers:
-            follower.finished(report)
+            follower.on_finished(report)
 
     def on_waiting(self, run: ManagedRun[P]) -> None:
         """Notify a run's followers that it has started a long wait or was released."""
         if not run.is_gone:
             self._report_wait_soon(run, checks_owner=False)
             return
-        self._restorer.left(run)
+        self._restorer.on_run_left(run)
         for follower in run.followers:
             if follower.waiting(run):
-                follower.failed(run.run_id, self._held.closed_error(run.run_id), run)
+                follower.on_failed(run.run_id, self._registry.closed_error(run.run_id), run)
 
     def _report_wait_soon(self, run: ManagedRun[P], *, checks_owner: bool) -> None:
         run.is_reported = False
@@ -252,7 +252,7 @@ class RunFollowers(Generic[P]):
 
     def _rest(self, run: ManagedRun[P]) -> None:
         if needs_human(run.state.parked or (), run.machine.wake_at):
-            self._held.rest(run)
+            self._registry.rest(run)
         elif run.machine.wake_at is None:
             asyncio.get_running_loop().call_later(
                 run.hosted.compiled.limits.verifier_park_retry_s, self._retry_verifier, run

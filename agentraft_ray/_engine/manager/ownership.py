@@ -92,7 +92,9 @@ class OwnershipChecks(Generic[P]):
             if isinstance(meta, StoreError):
                 raise meta
             if run.is_gone or (
-                meta is not None and meta.token == run.machine.token and not log.lost(meta)
+                meta is not None
+                and meta.token == run.machine.token
+                and not log.describe_lost_records(meta)
             ):
                 continue
             self._scheduler.drop(run)

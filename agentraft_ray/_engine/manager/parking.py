@@ -6,7 +6,7 @@ from functools import partial
 from typing import Generic
 
 from agentraft_ray._engine.managed_run import ManagedRun, P
-from agentraft_ray._engine.manager.held_runs import HeldRuns
+from agentraft_ray._engine.manager.run_registry import RunRegistry
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.machine import RunMachine
@@ -26,13 +26,13 @@ class RunParker(Generic[P]):
         owner: Owner,
         scheduler: Scheduler[ManagedRun[P]],
         tasks: BackgroundTasks,
-        held: HeldRuns[P],
+        registry: RunRegistry[P],
     ) -> None:
         self._logs = logs
         self._owner = owner
         self._scheduler = scheduler
         self._tasks = tasks
-        self._held = held
+        self._registry = registry
 
     async def park_unconfirmed(self, admitted: RunState, *, suspends: bool) -> None:
         """Mark a run as waiting for an owner after the call that submitted it was cancelled.
@@ -47,9 +47,9 @@ class RunParker(Generic[P]):
         state = await logs.fold(run_id)
         if (
             state.token.owner == self._owner.id
-            and run_id not in self._held.active
-            and run_id not in self._held.pending
-            and run_id not in self._held.unloaded
+            and run_id not in self._registry.active
+            and run_id not in self._registry.pending
+            and run_id not in self._registry.unloaded
         ):
             machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
             machine.drain(self._scheduler.clock(), suspends=suspends)
@@ -62,7 +62,7 @@ class RunParker(Generic[P]):
         Otherwise it would look active under this manager's lease, and nobody could claim or cancel
         it.
         """
-        if self._held.persistent and not self._scheduler.is_draining:
+        if self._registry.persistent and not self._scheduler.is_draining:
             wait = Wait("poisoned", message=f"its coordinator failed with {type(error).__name__}")
             self._tasks.spawn_write(partial(self._park_given_up, run_id, wait))
 
@@ -71,7 +71,11 @@ class RunParker(Generic[P]):
             meta := await self._logs.meta(run_id)
         ).status == "open" and meta.token.owner == self._owner.id:
             state = await self._logs.fold(run_id)
-            if self._held.holds(run_id) or state.token != meta.token or state.finished is not None:
+            if (
+                self._registry.holds(run_id)
+                or state.token != meta.token
+                or state.finished is not None
+            ):
                 return
             machine = RunMachine(state, encrypt=self._logs.cipher.encrypt, listening=False)
             machine.persist(RunParked((wait,), self._scheduler.clock()))

@@ -18,9 +18,9 @@ from agentraft_ray._engine.managed_run import (
     RunReport,
     UnloadedRun,
 )
-from agentraft_ray._engine.manager.held_runs import HeldRuns
 from agentraft_ray._engine.manager.needs import RunNeed, find_need
 from agentraft_ray._engine.manager.parking import RunParker
+from agentraft_ray._engine.manager.run_registry import RunRegistry
 from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import OUTAGES, BackgroundTasks
 from agentraft_ray._engine.recovery import Recovery, check_outputs_readable
@@ -45,7 +45,7 @@ from agentraft_ray.errors import (
     RunNotFound,
     RunWaiting,
 )
-from agentraft_ray.telemetry._tracing import traced
+from agentraft_ray.telemetry._tracing import start_run_trace
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -72,7 +72,7 @@ class RunRestorer(Generic[P]):
         recovery: Recovery,
         watcher: LogWatcher,
         tasks: BackgroundTasks,
-        held: HeldRuns[P],
+        registry: RunRegistry[P],
         parker: RunParker[P],
         starter: RunStarter[P],
         find_pipeline: PipelineFinder[P],
@@ -83,7 +83,7 @@ class RunRestorer(Generic[P]):
         self._recovery = recovery
         self._watcher = watcher
         self._tasks = tasks
-        self._held = held
+        self._registry = registry
         self._parker = parker
         self._starter = starter
         self._find_pipeline = find_pipeline
@@ -108,19 +108,19 @@ class RunRestorer(Generic[P]):
                 PendingRun(run_id, {}, hosted, Context(), passive=passive, is_adoption=is_adoption)
             )
             for run_id in run_ids
-            if run_id not in self._held.active and run_id not in self._held.unloaded
+            if run_id not in self._registry.active and run_id not in self._registry.unloaded
         )
 
     def restart(self, run_id: str, hosted: P | None = None) -> None:
         """Stop an active run and restore it from its log, optionally with another pipeline."""
-        run = self._held.active.get(run_id)
+        run = self._registry.active.get(run_id)
         if run is not None:
             self._scheduler.drop(run)
             self.recover_again(run, hosted=hosted)
 
     def reload(self, run_id: str, hosted: P | None = None) -> None:
         """Restore a run if it is unloaded, optionally with another pipeline."""
-        if run_id in self._held.unloaded:
+        if run_id in self._registry.unloaded:
             run = self.remove_unloaded(run_id)
             pending = PendingRun(
                 run_id, run.followers, hosted or run.hosted, run.context, passive=True
@@ -129,7 +129,7 @@ class RunRestorer(Generic[P]):
 
     def remove_unloaded(self, run_id: str) -> UnloadedRun[P]:
         """Remove and return an unloaded run, and remember where its log ended."""
-        run = self._held.unloaded.pop(run_id)
+        run = self._registry.unloaded.pop(run_id)
         token = OwnerToken(run.epoch, self._owner.id)
         self._recovery.known.remember(
             run_id, Acknowledged(token, run.index, run.head, run.admitted_at)
@@ -161,7 +161,7 @@ class RunRestorer(Generic[P]):
         self._add_again(pending, run.hosted)
 
     def _add_again(self, pending: PendingRun[P], hosted: P) -> None:
-        pending.was_held = True
+        pending.was_registered = True
         pending.yields_until = (
             asyncio.get_running_loop().time() + hosted.compiled.limits.verifier_park_retry_s
         )
@@ -170,7 +170,7 @@ class RunRestorer(Generic[P]):
     def add(self, new: PendingRun[P]) -> bool:
         """Start restoring a run and return True, or merge `new` into a restoration in progress."""
         self.reload(new.run_id)
-        pending = self._held.pending.setdefault(new.run_id, new)
+        pending = self._registry.pending.setdefault(new.run_id, new)
         if pending is not new:
             if new.hosted is not None and (pending.hosted is None or not new.passive):
                 pending.hosted = new.hosted
@@ -185,28 +185,28 @@ class RunRestorer(Generic[P]):
         self._start_restoring(pending)
         return pending is new
 
-    def left(self, run: ManagedRun[P]) -> None:
+    def on_run_left(self, run: ManagedRun[P]) -> None:
         """Handle a run that has left the scheduler, and restore it if a caller is waiting."""
         if run.state.finished is not None and run.acknowledged.index == run.state.index:
             self._recovery.known.forget(run.run_id)
         else:
             self._remember(run)
-        self._held.left(run)
-        if (successor := self._held.pending.get(run.run_id)) is not None:
+        self._registry.on_run_left(run)
+        if (successor := self._registry.pending.get(run.run_id)) is not None:
             self._start_restoring(successor)
 
     def _start_restoring(self, pending: PendingRun[P]) -> None:
         # If the run is still draining, restoring starts when it has been released.
-        if pending.task is None and pending.run_id not in self._held.active:
+        if pending.task is None and pending.run_id not in self._registry.active:
             pending.task = self._tasks.spawn(self._restore(pending))
             # Notify the followers if the task is cancelled.
             pending.task.add_done_callback(
-                lambda _: self.give_up(pending, self._held.closed_error(pending.run_id))
+                lambda _: self.give_up(pending, self._registry.closed_error(pending.run_id))
             )
 
     async def _restore(self, pending: PendingRun[P]) -> None:
         run_id = pending.run_id
-        while self._held.pending.get(run_id) is pending:
+        while self._registry.pending.get(run_id) is pending:
             hosted = pending.hosted
             pending.is_stale = False
             try:
@@ -220,15 +220,15 @@ class RunRestorer(Generic[P]):
                 # If the pipelines differ, a follower has supplied another pipeline in the meantime.
                 if pending.hosted is hosted:
                     if not pending.is_adoption:
-                        self._held.note(self._held.stuck, run_id, str(error))
+                        self._registry.note(self._registry.stuck, run_id, str(error))
                     self.give_up(pending, error)
             except Exception as error:  # noqa: BLE001 - reported to the followers
                 if (
                     not isinstance(error, OUTAGES)
-                    or not (self._held.persistent or pending.passive)
+                    or not (self._registry.persistent or pending.passive)
                     or self._is_leaving(pending)
                 ):
-                    self.give_up(pending, self._explained(run_id, error))
+                    self.give_up(pending, self._explain_missing_log(run_id, error))
                     self._parker.park_soon(run_id, error)
                     continue
                 if not pending.has_warned:
@@ -243,19 +243,19 @@ class RunRestorer(Generic[P]):
 
     def _enters_service(self, pending: PendingRun[P]) -> bool:
         """Return True if a service takes up a run, whose code or id may have been replaced."""
-        return self._held.persistent and not pending.was_held
+        return self._registry.persistent and not pending.was_registered
 
     def _is_leaving(self, pending: PendingRun[P]) -> bool:
         return pending.is_released or self._scheduler.is_draining
 
-    def _explained(self, run_id: str, error: Exception) -> Exception:
+    def _explain_missing_log(self, run_id: str, error: Exception) -> Exception:
         """Convert RunNotFound to LogRewound if this process has seen the run's log before.
 
         A persistent manager (a service) returns the error unchanged, because its clients submit
         such a run again.
         """
         known = self._recovery.known.get(run_id)
-        if not isinstance(error, RunNotFound) or known is None or self._held.persistent:
+        if not isinstance(error, RunNotFound) or known is None or self._registry.persistent:
             return error
         message = (
             f"run {run_id}: its log of {known.index} records has disappeared from the store. "
@@ -276,8 +276,8 @@ class RunRestorer(Generic[P]):
             else:
                 await self._report_from_log(pending, meta)
             return None
-        if pending.is_released or (self._scheduler.is_draining and self._held.persistent):
-            self.give_up(pending, self._held.closed_error(run_id))
+        if pending.is_released or (self._scheduler.is_draining and self._registry.persistent):
+            self.give_up(pending, self._registry.closed_error(run_id))
             return None
         if await is_withdrawn(self._logs, run_id):
             message = (
@@ -286,7 +286,7 @@ class RunRestorer(Generic[P]):
             )
             self.give_up(pending, RunWaiting(message, run_id=run_id, reason="its row is gone"))
             return None
-        admitted = await self._logs.admitted(run_id)
+        admitted = await self._logs.read_admission(run_id)
         if self._enters_service(pending):
             self._recovery.forget_earlier_run(run_id, admitted.at)
         commits = self._starter.new_commits()
@@ -295,15 +295,17 @@ class RunRestorer(Generic[P]):
         )
         if state.finished is not None:
             return None
-        hosted = await self._pipeline_for(pending, state)
-        pending.rewound = pending.rewound or self._recovery.lost(run_id, meta) or rewound
+        hosted = await self._select_pipeline(pending, state)
+        pending.rewound = (
+            pending.rewound or self._recovery.describe_lost_records(run_id, meta) or rewound
+        )
         if (
             pending.passive
             and not pending.rewound
             and (watch := await self._reason_to_yield(pending, state)) is not None
         ):
             return watch
-        trace = traced(hosted.plan, run_id, admitted.trace)
+        trace = start_run_trace(hosted.plan, run_id, admitted.trace)
         lapses = self._owner.lapses
         # If the reply is lost, the next attempt needs this pipeline, because the claim may stand.
         pending.hosted = pending.hosted or hosted
@@ -318,12 +320,12 @@ class RunRestorer(Generic[P]):
         commands = await self._logs.store.inbox(run_id)
         # After a lapse, another owner may have claimed the run.
         if self._owner.lapses == lapses:
-            del self._held.pending[run_id]
-            self._held.stuck.pop(run_id, None)
+            del self._registry.pending[run_id]
+            self._registry.stuck.pop(run_id, None)
             self._starter.start_restored(pending, hosted, state, commands, trace, commits)
         return None
 
-    async def _pipeline_for(self, pending: PendingRun[P], state: RunState) -> P:
+    async def _select_pipeline(self, pending: PendingRun[P], state: RunState) -> P:
         """Return the pipeline with which to resume a run.
 
         Raises:
@@ -339,7 +341,7 @@ class RunRestorer(Generic[P]):
                 if refusal is None:
                     raise
                 raise refusal.as_error(run_id) from None
-        has_new_code = self._enters_service(pending) or run_id in self._held.successors
+        has_new_code = self._enters_service(pending) or run_id in self._registry.successors
         if has_new_code or self._recovery.known.get(run_id) is None:
             await check_outputs_readable(self._logs, run_id, hosted.compiled)
         return hosted
@@ -378,14 +380,14 @@ class RunRestorer(Generic[P]):
         run_id = pending.run_id
         # The run's owner will continue it, or else the manager that watches that owner.
         if not pending.followers and not pending.passive:
-            self._held.note(self._held.yielded, run_id, None)
-            self._held.remove_pending(run_id)
+            self._registry.note(self._registry.yielded, run_id, None)
+            self._registry.remove_pending(run_id)
             return None
         if not pending.has_warned and not pending.passive:
             pending.has_warned = True
             # A second driver of a batch waits for the same owner in every row.
             level = logging.INFO
-            if not self._held.persistent and owner not in self._awaited_owners:
+            if not self._registry.persistent and owner not in self._awaited_owners:
                 self._awaited_owners.add(owner)
                 level = logging.WARNING
             message = (
@@ -393,7 +395,7 @@ class RunRestorer(Generic[P]):
                 "coordinator's lease expires"
             )
             _log.log(level, message, run_id, owner, extra={"run_id": run_id})
-        reports_outage = not self._held.persistent and not pending.passive
+        reports_outage = not self._registry.persistent and not pending.passive
         return _Watch(
             Condition(
                 lambda meta: meta.status != "open" or meta.token.owner != owner,
@@ -404,7 +406,7 @@ class RunRestorer(Generic[P]):
 
     async def _watch(self, pending: PendingRun[P], watch: _Watch) -> None:
         if self._is_leaving(pending):
-            self.give_up(pending, self._held.closed_error(pending.run_id))
+            self.give_up(pending, self._registry.closed_error(pending.run_id))
         elif pending.is_adoption and not pending.is_stale:
             self._leave_to_owner(pending)
         elif not pending.is_stale:
@@ -440,31 +442,31 @@ class RunRestorer(Generic[P]):
             )
             for follower, listens in list(pending.followers.items()):
                 if listens:
-                    follower.attached(run_id, state.index, None)
-                follower.finished(RunReport(state, output, commits, None))
+                    follower.on_attached(run_id, state.index, None)
+                follower.on_finished(RunReport(state, output, commits, None))
         self._recovery.known.forget(run_id)
-        self._held.note(self._held.yielded, run_id, None)
-        self._held.remove_pending(run_id)
+        self._registry.note(self._registry.yielded, run_id, None)
+        self._registry.remove_pending(run_id)
 
     def _leave_to_owner(self, pending: PendingRun[P]) -> None:
         """Cancel an unnecessary adoption. A later scan may find the run again."""
         pending.is_released = True
-        self.give_up(pending, self._held.closed_error(pending.run_id))
+        self.give_up(pending, self._registry.closed_error(pending.run_id))
 
     def give_up(self, pending: PendingRun[P], error: Exception) -> None:
         """Stop restoring a run, and report the error to its followers, or else to the log."""
         run_id = pending.run_id
-        if self._held.pending.get(run_id) is not pending:
+        if self._registry.pending.get(run_id) is not pending:
             return
-        self._held.remove_pending(run_id)
+        self._registry.remove_pending(run_id)
         if (pending.is_adoption or not pending.followers) and not self._is_leaving(pending):
             _log.warning("run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
             if pending.is_adoption and pending.hosted and isinstance(error, _LASTING):
-                self._held.refusals.setdefault(run_id, set()).add(pending.hosted.identity)
+                self._registry.refusals.setdefault(run_id, set()).add(pending.hosted.identity)
         if pending.is_adoption:  # No caller would receive the error.
-            error = self._held.closed_error(run_id)
+            error = self._registry.closed_error(run_id)
         for follower in list(pending.followers):
-            follower.failed(run_id, error, None)
+            follower.on_failed(run_id, error, None)
 
     def _remember(self, run: ManagedRun[P]) -> None:
         # Keep track of a loss of records until the log itself records that loss.
@@ -473,7 +475,7 @@ class RunRestorer(Generic[P]):
 
     async def stop_if_idle(self) -> None:
         """Stop polling the store if no run is pending."""
-        if self._has_watched and not self._held.pending:
+        if self._has_watched and not self._registry.pending:
             self._has_watched = False
             await self._watcher.close()
 

@@ -18,12 +18,12 @@ from agentraft_ray._engine.entities.leases import EntityLeases
 from agentraft_ray._engine.managed_run import ManagedRun, P, PipelineFinder
 from agentraft_ray._engine.manager.admission import RunAdmitter
 from agentraft_ray._engine.manager.followers import RunFollowers
-from agentraft_ray._engine.manager.held_runs import CHUNK_RUNS, HeldRuns
 from agentraft_ray._engine.manager.inboxes import InboxReader
 from agentraft_ray._engine.manager.orphans import OrphanFinder
 from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.parking import RunParker
 from agentraft_ray._engine.manager.restoring import RunRestorer
+from agentraft_ray._engine.manager.run_registry import CHUNK_RUNS, RunRegistry
 from agentraft_ray._engine.manager.starting import RunStarter
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.manager.unloading import RunUnloader
@@ -71,7 +71,7 @@ class RunManager(Generic[P]):
         make_executor: Returns the executor, which reports to `scheduler` of the given manager.
         find_pipeline: Finds the pipeline of a run that was not submitted with one.
         persistent: True for a service, which keeps runs without followers and waits through store
-            outages. Otherwise a run is held only while it has a follower, and a store outage is
+            outages. Otherwise a run is kept only while it has a follower, and a store outage is
             reported to the follower.
         max_runs: The number of runs above which submissions wait. Runs that wait for a human do not
             count. None means no limit.
@@ -120,7 +120,12 @@ class RunManager(Generic[P]):
         self._tasks = BackgroundTasks(self.poll_s)
         self._counter = FieldCounter()
         self._queue = QueueReader(
-            self.store, owner, self.poll_s, lambda: bool(self.held), self.deliver, self._check_all
+            self.store,
+            owner,
+            self.poll_s,
+            lambda: bool(self.run_count),
+            self.deliver,
+            self._check_all,
         )
         self.scheduler: Scheduler[ManagedRun[P]] = Scheduler(
             self._clock, logs.cipher, make_executor(self), self, drain_s
@@ -135,17 +140,17 @@ class RunManager(Generic[P]):
             logs,
             _MAX_APPEND_RUNS,
             self._tasks.spawn,
-            None if mirror is None else self._mirrored,
+            None if mirror is None else self._update_mirrors,
         )
-        self._held = HeldRuns(
+        self._registry = RunRegistry(
             self.runs, persistent=persistent, max_runs=max_runs, capacity_wait_s=capacity_wait_s
         )
-        self.known = known or AcknowledgedLogs(self._held.max_remembered)
+        self.known = known or AcknowledgedLogs(self._registry.max_remembered)
         self.recovery = Recovery(logs, owner.id, self.known)
 
         # Each part uses only the parts before it.
         self._inboxes = InboxReader(logs, self.scheduler, self.appends, self._tasks, self._reload)
-        self._parker = RunParker(logs, owner, self.scheduler, self._tasks, self._held)
+        self._parker = RunParker(logs, owner, self.scheduler, self._tasks, self._registry)
         starter = RunStarter(
             logs,
             owner,
@@ -164,7 +169,7 @@ class RunManager(Generic[P]):
             self.recovery,
             self._watcher,
             self._tasks,
-            self._held,
+            self._registry,
             self._parker,
             starter,
             find_pipeline,
@@ -175,17 +180,17 @@ class RunManager(Generic[P]):
             self.scheduler,
             self.appends,
             self.known,
-            self._held,
+            self._registry,
             self._restorer,
             max_loaded,
         )
-        orphans = OrphanFinder(logs, owner, self._held, self._restorer)
+        orphans = OrphanFinder(logs, owner, self._registry, self._restorer)
         self._followers = RunFollowers(
             logs,
             self.scheduler,
             self.appends,
             self._tasks,
-            self._held,
+            self._registry,
             self._inboxes,
             self._restorer,
             self._ownership,
@@ -197,7 +202,7 @@ class RunManager(Generic[P]):
             owner,
             self.scheduler,
             self.known,
-            self._held,
+            self._registry,
             self._parker,
             starter,
             self._followers,
@@ -205,10 +210,10 @@ class RunManager(Generic[P]):
 
         # The members of the parts that hosts and executors use.
         self.spawn = self._tasks.spawn
-        self.pending = self._held.pending
-        self.unloaded = self._held.unloaded
-        self.stuck = self._held.stuck
-        self.holds = self._held.holds
+        self.pending = self._registry.pending
+        self.unloaded = self._registry.unloaded
+        self.stuck = self._registry.stuck
+        self.holds = self._registry.holds
         self.submit = admitter.submit
         self.release = self._followers.release
         self.unfollow = self._followers.unfollow
@@ -224,9 +229,9 @@ class RunManager(Generic[P]):
         self.drop_taken_over = self._ownership.drop_taken_over
 
     @property
-    def held(self) -> int:
+    def run_count(self) -> int:
         """The number of runs that are active, unloaded, pending or being created."""
-        return self._held.count + len(self.unloaded)
+        return self._registry.count + len(self.unloaded)
 
     # --- commands ---
 
@@ -242,8 +247,8 @@ class RunManager(Generic[P]):
                 active.append(run_id)
             elif run_id in self.pending:
                 self.pending[run_id].wake()
-            elif run_id in self._held.admitting:
-                self._held.missed.add(run_id)
+            elif run_id in self._registry.admitting:
+                self._registry.missed.add(run_id)
             elif run_id not in self.unloaded:
                 self.on_notice(run_id, "changed")
         results = await asyncio.gather(*map(self._inboxes.read, active), return_exceptions=True)
@@ -274,7 +279,7 @@ class RunManager(Generic[P]):
 
     def has_batch_runs(self) -> bool:
         """Return True if a run of a batch is active or being created. This is thread-safe."""
-        return any(map(is_batch_run, [*self._held.active, *self._held.admitting]))
+        return any(map(is_batch_run, [*self._registry.active, *self._registry.admitting]))
 
     # --- calls from the scheduler and the executor ---
 
@@ -342,7 +347,7 @@ class RunManager(Generic[P]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
         else:
-            self.appends.after(self.scheduler.answered, run, event, command.step)
+            self.appends.after(self.scheduler.on_reply, run, event, command.step)
 
     def on_spending(self, run: ManagedRun[P]) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -412,7 +417,7 @@ class RunManager(Generic[P]):
     def on_broken(self, run: ManagedRun[P], error: Exception) -> None:
         """Handle a run that was dropped because of an error."""
         if isinstance(error, OwnershipLost) or (
-            self._held.persistent
+            self._registry.persistent
             and isinstance(error, StoreError)
             and not isinstance(error, LogCorrupted)
         ):
@@ -427,13 +432,13 @@ class RunManager(Generic[P]):
             self.on_broken(run, error)
 
     def _fail(self, run: ManagedRun[P], error: Exception) -> None:
-        if self._held.persistent:
+        if self._registry.persistent:
             _log.error(
                 "run %s: cannot resume", run.run_id, exc_info=error, extra={"run_id": run.run_id}
             )
-        self._restorer.left(run)
+        self._restorer.on_run_left(run)
         for follower in run.followers:
-            follower.failed(run.run_id, error, run)
+            follower.on_failed(run.run_id, error, run)
         self._parker.park_soon(run.run_id, error)
 
     def on_timer(self, due: float) -> None:
@@ -454,7 +459,7 @@ class RunManager(Generic[P]):
         if (due := self.scheduler.next_tick) is not None:
             self.on_timer(due)
 
-    def _mirrored(
+    def _update_mirrors(
         self,
         taken: Sequence[tuple[ManagedRun[P], AppendEntry]],
         answers: Sequence[AppendAnswer | StoreError],
@@ -464,7 +469,7 @@ class RunManager(Generic[P]):
             if isinstance(answer, AppendAnswer) and answer.kind is AnswerKind.APPENDED:
                 self._tasks.spawn(self._mirror_append(item, answer))
             else:
-                self.scheduler.appended([item], [answer])
+                self.scheduler.on_appended([item], [answer])
 
     async def _mirror_append(
         self, item: tuple[ManagedRun[P], AppendEntry], answer: AppendAnswer
@@ -474,15 +479,15 @@ class RunManager(Generic[P]):
         assert ready is not None
         assert self._mirror is not None
         await self._mirror.follow(run.state, run.outputs, ready.index, ready.decided)
-        self.scheduler.appended([item], [answer])
+        self.scheduler.on_appended([item], [answer])
 
     # --- shutdown ---
 
     async def stop_if_idle(self) -> None:
-        """End the background tasks if no run is held. They start again with the next run."""
-        if not self.held:
+        """End the background tasks if no run is left. They start again with the next run."""
+        if not self.run_count:
             await self.accounts.flush(self.scheduler.drain_s)
-        if self._queue.is_reading and not self.held:
+        if self._queue.is_reading and not self.run_count:
             await self._queue.stop()
         await self._restorer.stop_if_idle()
 
@@ -495,21 +500,21 @@ class RunManager(Generic[P]):
         self.appends.after(self.scheduler.drain)
         for run_id in list(self.unloaded):
             for follower in self._restorer.remove_unloaded(run_id).followers:
-                follower.failed(run_id, self._held.closed_error(run_id), None)
+                follower.on_failed(run_id, self._registry.closed_error(run_id), None)
         for pending in self.pending.values():
             pending.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2 * self.scheduler.drain_s):
-                while self.held:  # noqa: ASYNC110 - a run can leave in many ways
+                while self.run_count:  # noqa: ASYNC110 - a run can leave in many ways
                     await asyncio.sleep(_CLOSE_POLL_S)
         left = list(self.runs.values())
         for pending in list(self.pending.values()):
-            self._restorer.give_up(pending, self._held.closed_error(pending.run_id))
+            self._restorer.give_up(pending, self._registry.closed_error(pending.run_id))
         for run in left:
             self.scheduler.drop(run)
-            self._restorer.left(run)
+            self._restorer.on_run_left(run)
             for follower in run.followers:
-                follower.failed(run.run_id, self._held.closed_error(run.run_id), run)
+                follower.on_failed(run.run_id, self._registry.closed_error(run.run_id), run)
         await self.accounts.flush(self.scheduler.drain_s)
         if self._timer is not None:
             self._timer.cancel()

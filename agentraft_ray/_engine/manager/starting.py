@@ -73,7 +73,7 @@ class RunStarter(Generic[P]):
             commits,
         )
         for follower in run.listeners:
-            follower.attached(run.run_id, state.index, state)
+            follower.on_attached(run.run_id, state.index, state)
         self._appends.after(self._scheduler.adopt, run)
         if is_missed:
             self._tasks.spawn(self._inboxes.read_quietly(run.run_id))
@@ -91,7 +91,7 @@ class RunStarter(Generic[P]):
         run_id = pending.run_id
         run = self._new_run(pending, hosted, state, trace, commits)
         for follower in run.listeners:
-            follower.attached(run_id, state.index, None)
+            follower.on_attached(run_id, state.index, None)
         if rewound := pending.rewound:
             message = (
                 "run %s: the store has lost acknowledged records (%s). The run waits until it is "

@@ -28,7 +28,7 @@ class BackgroundTasks:
         """Run `work` in a task that `cancel` stops."""
         task = asyncio.get_running_loop().create_task(work)
         self.running.add(task)
-        task.add_done_callback(self._task_done)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def spawn_write(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -42,7 +42,7 @@ class BackgroundTasks:
             task.cancel()
         return tasks
 
-    def _task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self.running.discard(task)
         if not task.cancelled() and task.exception() is not None:
             _log.error("a background task of the coordinator failed", exc_info=task.exception())

@@ -8,8 +8,8 @@ from typing import Generic
 
 from agentraft_ray._engine.append_queue import AppendQueue
 from agentraft_ray._engine.managed_run import ManagedRun, P, UnloadedRun
-from agentraft_ray._engine.manager.held_runs import HeldRuns
 from agentraft_ray._engine.manager.restoring import RunRestorer
+from agentraft_ray._engine.manager.run_registry import RunRegistry
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.records import needs_human, needs_operator, waits_only_for_humans
 from agentraft_ray._util.identity import is_single_run
@@ -32,7 +32,7 @@ class RunUnloader(Generic[P]):
         scheduler: Scheduler[ManagedRun[P]],
         appends: AppendQueue[ManagedRun[P]],
         known: AcknowledgedLogs,
-        held: HeldRuns[P],
+        registry: RunRegistry[P],
         restorer: RunRestorer[P],
         max_loaded: int | None,
     ) -> None:
@@ -40,7 +40,7 @@ class RunUnloader(Generic[P]):
         self._scheduler = scheduler
         self._appends = appends
         self._known = known
-        self._held = held
+        self._registry = registry
         self._restorer = restorer
         self._max_loaded = _MAX_LOADED if max_loaded is None else max_loaded
         self._latest: dict[str, None] = {}
@@ -57,7 +57,7 @@ class RunUnloader(Generic[P]):
         if len(self._latest) > self._max_loaded:
             run_id = next(iter(self._latest))
             del self._latest[run_id]
-            if (oldest := self._held.active.get(run_id)) and self._can_unload(oldest):
+            if (oldest := self._registry.active.get(run_id)) and self._can_unload(oldest):
                 self._unload(oldest)
 
     def hand_over(self, successor: P, is_retired: Callable[[P], bool]) -> None:
@@ -66,26 +66,26 @@ class RunUnloader(Generic[P]):
         A cluster's manager outlives the replicas of a service, and would otherwise keep continuing
         their runs with their code. A run that waits for a human is not claimed until it has work.
         """
-        held = self._held
+        registry = self._registry
         is_replaced = {successor.identity: False}
-        pipelines = {run_id: run.successor or run.hosted for run_id, run in held.active.items()}
-        pipelines |= {run_id: run.hosted for run_id, run in held.unloaded.items()}
+        pipelines = {run_id: run.successor or run.hosted for run_id, run in registry.active.items()}
+        pipelines |= {run_id: run.hosted for run_id, run in registry.unloaded.items()}
         for run_id, old in pipelines.items():
             if old.identity not in is_replaced:
                 is_release = successor.plan.is_release_of(old.plan)
                 is_replaced[old.identity] = is_release and is_retired(old)
             # A run that the successor has refused has returned to its own release, and stays there.
-            was_refused = held.successors.get(run_id) == successor.identity
+            was_refused = registry.successors.get(run_id) == successor.identity
             is_due = is_replaced[old.identity] and is_single_run(run_id) and not was_refused
             if is_due and self._replace_pipeline(run_id, successor):
-                held.successors[run_id] = successor.identity
+                registry.successors[run_id] = successor.identity
 
     def _replace_pipeline(self, run_id: str, hosted: P) -> bool:
         """Give a run another pipeline if it is waiting, and return True if it was."""
-        if (unloaded := self._held.unloaded.get(run_id)) is not None:
+        if (unloaded := self._registry.unloaded.get(run_id)) is not None:
             unloaded.hosted = hosted
             return True
-        run = self._held.active[run_id]
+        run = self._registry.active[run_id]
         if _waits_for_timer(run):
             self._restorer.restart(run_id, hosted)
             return True
@@ -109,7 +109,7 @@ class RunUnloader(Generic[P]):
             and not run.calls
             and all(task.done() for task in run.stopping)
             and all(follower.allows_unloading for follower in run.followers)
-            and run.run_id not in self._held.pending
+            and run.run_id not in self._registry.pending
         )
 
     def _unload(self, run: ManagedRun[P]) -> None:
@@ -118,19 +118,19 @@ class RunUnloader(Generic[P]):
             run.announced_waits = None  # The run is offered again after the append.
             self._appends.after(self._scheduler.take, run.run_id, ())
             return
-        self._held.unloaded[run.run_id] = unloaded = UnloadedRun.of(run)
+        self._registry.unloaded[run.run_id] = unloaded = UnloadedRun.of(run)
         self._scheduler.drop(run)
         self._scheduler.prune_timers()
         self._known.forget(run.run_id)
-        self._held.left(run)
+        self._registry.on_run_left(run)
         if unloaded.wake_at is not None:
-            if len(self._deadlines) > 2 * len(self._held.unloaded):
+            if len(self._deadlines) > 2 * len(self._registry.unloaded):
                 self._deadlines = sorted(set(filter(self._is_current, self._deadlines)))
             heapq.heappush(self._deadlines, (unloaded.wake_at, run.run_id))
             self._scheduler.host.on_timer(unloaded.wake_at)
 
     def _is_current(self, deadline: tuple[float, str]) -> bool:
-        run = self._held.unloaded.get(deadline[1])
+        run = self._registry.unloaded.get(deadline[1])
         return run is not None and run.wake_at == deadline[0]
 
     def tick(self) -> None:
@@ -144,7 +144,7 @@ class RunUnloader(Generic[P]):
 
     async def check(self, run_ids: Iterable[str]) -> None:
         """Reload the given runs that have a command or a changed log. May raise StoreError."""
-        unloaded = self._held.unloaded
+        unloaded = self._registry.unloaded
         runs = {run_id: unloaded[run_id] for run_id in run_ids if run_id in unloaded}
         if not runs:
             return

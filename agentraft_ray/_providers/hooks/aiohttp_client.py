@@ -13,7 +13,7 @@ from typing import Any
 from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
-from agentraft_ray._providers.hooks.signatures import headers_for
+from agentraft_ray._providers.hooks.signatures import build_headers
 
 _READS = ("read", "readany", "readchunk", "readexactly", "readline", "readuntil")
 _MAX_LIVE_BYTES = 2**30  # A reader pauses its connection at this size, and a live one has none.
@@ -57,7 +57,7 @@ class _Call(HttpCall):
         self._original = original
 
     def change(self, url: str, content: bytes) -> None:
-        headers = headers_for(url, self.headers, content)
+        headers = build_headers(url, self.headers, content)
         headers.setdefault("content-type", "application/json")
         self._url = type(self._url)(url, encoded=True)
         self._options = {**self._options, "json": None, "data": content, "headers": headers}
@@ -76,7 +76,7 @@ class _Call(HttpCall):
                 raise
         else:
             content = await response.read()
-        response.content = self._reader_of(content)
+        response.content = self._create_reader(content)
         return content
 
     def tap(self, tap: StreamTap) -> None:
@@ -94,7 +94,7 @@ class _Call(HttpCall):
             method=self.method,
             status=status,
             reason="Recorded",
-            content=self._reader_of(content),
+            content=self._create_reader(content),
             _cache={},
             _headers=multidict.CIMultiDictProxy(multidict.CIMultiDict(headers)),
             _loop=asyncio.get_running_loop(),
@@ -112,7 +112,7 @@ class _Call(HttpCall):
         response.wait_for_close = stream.aclose
         return response
 
-    def _reader_of(self, content: bytes) -> Any:
+    def _create_reader(self, content: bytes) -> Any:
         reader = self._make_reader(len(content) + 1)
         reader.feed_data(content)
         reader.feed_eof()

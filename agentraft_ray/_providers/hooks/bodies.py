@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agentraft_ray._providers.hooks.exchange import ModelRecorder, decoded
+from agentraft_ray._providers.hooks.exchange import ModelRecorder, decode_json_object
 from agentraft_ray._providers.responses.values import Json
 
 _CONVERSATION_FIELDS = ("messages", "contents", "input")
@@ -29,15 +29,15 @@ class _Known(NamedTuple):
 _latest = WeakKeyDictionary[ModelRecorder, _Known]()
 
 
-def body_of(content: bytes, recorder: ModelRecorder | None) -> Json:
-    """Return `decoded(content)`, which may share messages with the recorder's previous body."""
+def decode_body(content: bytes, recorder: ModelRecorder | None) -> Json:
+    """Decode a JSON body. The result may share messages with the recorder's previous body."""
     if recorder is None:
-        return decoded(content)
+        return decode_json_object(content)
     known = _latest.get(recorder)
     rest = content
     if known and content.startswith(known.prefix) and content.startswith(b",", len(known.prefix)):
         rest = known.opening + content[len(known.prefix) + 1 :]
-    body = decoded(rest)
+    body = decode_json_object(rest)
     field = next((name for name in _CONVERSATION_FIELDS if isinstance(body.get(name), list)), "")
     if known and body and rest is not content:
         field = known.field

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
-from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.hooks.exchange import ModelRequest, decode_json_object
 from agentraft_ray._providers.responses.values import error_in
 from agentraft_ray._util.echoed_keys import mask_keys
 from agentraft_ray._util.outages import causes_of, http_response_of, model_fault
@@ -47,7 +47,7 @@ class ErrorResponse(AgentRaftError):
         self.text = mask_keys(content[:_MAX_BODY_BYTES].decode(errors="replace"), keys)
         # The journal records only plain attributes, so it omits this view.
         self.headers = MappingProxyType({name.lower(): value for name, value in headers.items()})
-        body = decoded(content)
+        body = decode_json_object(content)
         code = self.headers.get(_AWS_CODE, "").partition(":")[0] or body.get("__type")
         self.code = str(code or getattr(error_in(body), "code", ""))
         self.status_code = status
@@ -78,13 +78,13 @@ def without_encoding(headers: Mapping[str, str]) -> dict[str, str]:
 def remove_query(error: BaseException, url: str) -> None:
     """Remove a URL's query, which may contain a key, from an error that quotes the URL."""
 
-    def cleaned(value: object) -> object:
+    def strip_query(value: object) -> object:
         return value.replace(f"?{query}", "") if isinstance(value, str) else value
 
     if query := url.partition("?")[2]:
         for cause in causes_of(error):
-            cause.args = tuple(map(cleaned, cause.args))
-            vars(cause).update({name: cleaned(value) for name, value in vars(cause).items()})
+            cause.args = tuple(map(strip_query, cause.args))
+            vars(cause).update({name: strip_query(value) for name, value in vars(cause).items()})
 
 
 def origins_of(error: BaseException) -> Iterator[int]:
@@ -121,7 +121,7 @@ def is_hidden(error: BaseException) -> bool:
     )
 
 
-def revealed(error: Exception) -> Exception:
+def unwrap_hidden_error(error: Exception) -> Exception:
     """Return the hidden error that a library has replaced with `error`, or else `error`."""
     cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):

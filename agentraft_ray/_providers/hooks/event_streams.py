@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, contextmanager
 from typing import Any
 
-from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, decoded
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, decode_json_object
 from agentraft_ray._providers.responses.converse import error_of
 from agentraft_ray._providers.responses.values import Json
 
@@ -42,7 +42,7 @@ class ServerSentEvents:
                 if data.startswith(b"[DONE]"):
                     self.is_done = True
                 else:
-                    yield decoded(data)
+                    yield decode_json_object(data)
 
     @staticmethod
     def encode(event: Json) -> bytes:
@@ -72,10 +72,10 @@ class AwsEvents:
         self._buffer.add_data(chunk)
         for message in self._buffer:
             headers = message.headers
-            payload = decoded(message.payload)
+            payload = decode_json_object(message.payload)
             name = headers.get(":event-type") or headers.get(":exception-type", "unknownException")
             if name == "chunk":
-                yield decoded(base64.b64decode(payload.get("bytes", "")))
+                yield decode_json_object(base64.b64decode(payload.get("bytes", "")))
             else:
                 yield {name: payload}
 
@@ -95,7 +95,7 @@ def is_error(event: Json) -> bool:
     return bool(event.get("error") or error_of(event))
 
 
-def codec_of(request: ModelRequest) -> AwsEvents | ServerSentEvents:
+def create_codec(request: ModelRequest) -> AwsEvents | ServerSentEvents:
     """Return a new codec for the response to a request."""
     if request.wire in ("converse", "invoke_model"):
         return AwsEvents(has_chunks=request.wire == "invoke_model")
@@ -116,7 +116,7 @@ class StreamTap:
     ) -> None:
         self._exchange = exchange
         self._raising = raising
-        self._codec = codec_of(exchange.request)
+        self._codec = create_codec(exchange.request)
         self._is_reading = False  # httpx closes a response itself before the last chunk is decoded.
         exchange.open_stream()
 

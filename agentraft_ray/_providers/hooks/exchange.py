@@ -117,7 +117,7 @@ class CallPermit(Protocol):
     def sending(self) -> AbstractContextManager[None]:
         """Return a context manager in which HTTP requests belong to this call."""
 
-    def streaming(self) -> None:
+    def note_streaming(self) -> None:
         """Note that the call continues as a stream."""
 
     def charge(self, response: ModelResponse | None) -> None:
@@ -149,7 +149,7 @@ class CallMeter(Protocol):
     def note_overload(self) -> None:
         """Note a request that was refused or timed out, even if its SDK will retry it."""
 
-    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+    def note_replay(self, request: ModelRequest, response: ModelResponse) -> None:
         """Note a response that a recorder has supplied without a call."""
 
     def note_raised(self, error: Exception) -> None:
@@ -164,7 +164,7 @@ current_recorder: ContextVar[ModelRecorder | None] = ContextVar("agentraft_recor
 request_counter: ContextVar[RequestCounter | None] = ContextVar("agentraft_counter", default=None)
 
 
-def inherited(variable: ContextVar[T | None]) -> T | None:
+def get_inherited(variable: ContextVar[T | None]) -> T | None:
     """Return a variable's value, also in a step's thread that does not run in its context."""
     if variable in (own := copy_context()) or current_meter in own:
         return variable.get()
@@ -189,10 +189,10 @@ def _warn_outlived() -> None:
 
 def is_observed() -> bool:
     """Return True if the calling code has a meter or a recorder."""
-    return inherited(current_meter) is not None or inherited(current_recorder) is not None
+    return get_inherited(current_meter) is not None or get_inherited(current_recorder) is not None
 
 
-def decoded(data: bytes | str) -> Json:
+def decode_json_object(data: bytes | str) -> Json:
     """Return a JSON object, or an empty mapping for any other data."""
     try:
         value = msgspec.json.decode(data)
@@ -231,13 +231,13 @@ class Exchange:
         """The response so far, or None if the server has sent none."""
         return self._response if (stream := self.stream) is None else stream.response()
 
-    async def admitted(self) -> AbstractContextManager[None]:
+    async def acquire_permit(self) -> AbstractContextManager[None]:
         """Wait for a permit, and return the context manager in which to send the request."""
-        if (meter := inherited(current_meter)) is not None:
+        if (meter := get_inherited(current_meter)) is not None:
             self._permit = await meter.admit(self)
         return self._permit.sending() if self._permit else nullcontext()
 
-    def received(self, body: Json, usage: ModelUsage | None = None) -> None:
+    def report_response(self, body: Json, usage: ModelUsage | None = None) -> None:
         """Report a successful response. `usage` applies if the body has none."""
         response = interpret(self.request.wire or "openai_chat", body)
         if response.usage is None:
@@ -245,18 +245,22 @@ class Exchange:
         self.data = body
         self._charge(response)
 
-    def refused(self, status: int) -> None:
+    def report_error_status(self, status: int) -> None:
         """Report an error status, which ends the call without a charge."""
-        if kind_of_response(status) in OVERLOADS and (meter := inherited(current_meter)):
+        if kind_of_response(status) in OVERLOADS and (meter := get_inherited(current_meter)):
             meter.note_overload()
         self.abandon()
 
-    def failed(self, error: BaseException) -> None:
+    def report_failure(self, error: BaseException) -> None:
         """End a call without a whole response. It is charged unless it never reached the server."""
         if self._is_closed:
             return
         outage = outage_of(error)
-        if outage and outage.kind in OVERLOADS and (meter := inherited(current_meter)) is not None:
+        if (
+            outage
+            and outage.kind in OVERLOADS
+            and (meter := get_inherited(current_meter)) is not None
+        ):
             meter.note_overload()
         # A client with `raise_for_status` reports an error status as an exception.
         is_lost = outage is not None and not outage.is_harmless and not http_response_of(error)
@@ -268,7 +272,7 @@ class Exchange:
         """Report the start of a stream, which `finish` or `abandon` must end."""
         self.stream = StreamReader(self.request.wire or "openai_chat")
         if self._permit is not None:
-            self._permit.streaming()
+            self._permit.note_streaming()
         if self.is_recorded:
             self.data = []
 

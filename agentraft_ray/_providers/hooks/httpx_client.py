@@ -11,7 +11,7 @@ from typing import Any
 from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
-from agentraft_ray._providers.hooks.signatures import headers_for
+from agentraft_ray._providers.hooks.signatures import build_headers
 from agentraft_ray._util.blocking import run_blocking
 
 
@@ -59,7 +59,7 @@ class _Call(HttpCall):
             raise
 
     def change(self, url: str, content: bytes) -> None:
-        headers = headers_for(url, self.headers, content)
+        headers = build_headers(url, self.headers, content)
         old = self._request
         self._request = self._httpx.Request(
             old.method, url, headers=headers, content=content, extensions=old.extensions

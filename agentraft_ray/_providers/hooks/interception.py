@@ -9,17 +9,17 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from agentraft_ray._providers.hooks.bodies import body_of
+from agentraft_ray._providers.hooks.bodies import decode_body
 from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk, remove_query
-from agentraft_ray._providers.hooks.event_streams import StreamTap, codec_of
+from agentraft_ray._providers.hooks.event_streams import StreamTap, create_codec
 from agentraft_ray._providers.hooks.exchange import (
     Exchange,
     ModelRequest,
     WireData,
     current_meter,
     current_recorder,
-    decoded,
-    inherited,
+    decode_json_object,
+    get_inherited,
     is_observed,
     request_counter,
 )
@@ -68,7 +68,7 @@ class HttpCall(ABC):
         is_known = self.url.partition("?")[0].endswith(PATH_ENDINGS)
         if not is_known and find_provider(self.url, self.headers) is None:
             return None
-        body = body_of(self.content, inherited(current_recorder))
+        body = decode_body(self.content, get_inherited(current_recorder))
         return model_request(self.url, self.headers, body, is_async=self.is_async)
 
     @abstractmethod
@@ -139,9 +139,9 @@ async def intercept(call: HttpCall) -> Any:
         return exchange.data
 
     with _raising(request):
-        if (meter := inherited(current_meter)) is not None:
+        if (meter := get_inherited(current_meter)) is not None:
             meter.raise_hidden()
-        recorder = inherited(current_recorder)
+        recorder = get_inherited(current_recorder)
         try:
             data = None if recorder is None else await recorder(request, send)
         except ErrorResponse as error:
@@ -150,7 +150,7 @@ async def intercept(call: HttpCall) -> Any:
             await _exchange(call, Exchange(request))
             return call.response
     if isinstance(data, list | LiveStream):
-        codec = codec_of(request)
+        codec = create_codec(request)
         headers = {**call.response_headers, "content-type": codec.content_type}
         if isinstance(data, LiveStream):
             return call.supply_live(headers, data)
@@ -178,7 +178,7 @@ async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str
 async def _exchange(call: HttpCall, exchange: Exchange) -> None:
     """Make a live call. Unless it is recorded, a stream stays open until its caller has read it."""
     request = exchange.request
-    with await exchange.admitted():
+    with await exchange.acquire_permit():
         try:
             status, headers = await _send(call, is_for_model=True)
             if exchange.is_recorded:
@@ -188,7 +188,7 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
                     if not name.lower().startswith(_BODY_HEADERS)
                 }
             if not 200 <= status < 300:
-                exchange.refused(status)
+                exchange.report_error_status(status)
                 if exchange.is_recorded:
                     keys = find_keys(call.headers)
                     raise ErrorResponse(request, status, headers, await call.read(), keys)  # noqa: TRY301
@@ -200,12 +200,12 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
                 return
             elif request.wire is not None or "json" in headers.get("content-type", ""):
                 usage = _usage_in(headers) if request.wire == "invoke_model" else None
-                exchange.received(decoded(await call.read()), usage)
+                exchange.report_response(decode_json_object(await call.read()), usage)
             else:  # Audio may be played while it arrives.
-                exchange.received({})
+                exchange.report_response({})
         except BaseException as error:
             remove_query(error, call.url)
-            exchange.failed(error)
+            exchange.report_failure(error)
             raise
     exchange.finish()
 
@@ -218,7 +218,7 @@ def _raising(request: ModelRequest) -> Iterator[None]:
     except AgentRaftError as error:
         error.__suppress_context__ = True  # The library may be handling an earlier outage.
         mark_for_sdk(error, request)
-        if (meter := inherited(current_meter)) is not None:
+        if (meter := get_inherited(current_meter)) is not None:
             meter.note_raised(error)
         raise
 

@@ -8,7 +8,7 @@ import queue
 from collections.abc import AsyncIterator, Iterator
 from typing import TypeAlias
 
-from agentraft_ray._providers.hooks.event_streams import codec_of, is_error
+from agentraft_ray._providers.hooks.event_streams import create_codec, is_error
 from agentraft_ray._providers.hooks.exchange import ModelRequest, WireData
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.blocking import run_blocking
@@ -39,7 +39,7 @@ class LiveStream:
     def __init__(self, request: ModelRequest) -> None:
         self.relayed = 0
         self._is_async = request.is_async
-        self._codec = codec_of(request)
+        self._codec = create_codec(request)
         self._is_holding = False
         self._is_exhausted = False
         self._recording: Recording

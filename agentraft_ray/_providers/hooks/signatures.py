@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from agentraft_ray._providers.hooks.exchange import ModelRecorder, current_recorder, inherited
+from agentraft_ray._providers.hooks.exchange import ModelRecorder, current_recorder, get_inherited
 from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS
 from agentraft_ray.errors import NonRetryableError
 
@@ -32,7 +32,7 @@ def hook(auth: ModuleType) -> None:
     @functools.wraps(original)
     def add_auth(signer: Any, request: Any) -> None:
         original(signer, request)
-        recorder = request.url.partition("?")[0].endswith(PATH_ENDINGS) and inherited(
+        recorder = request.url.partition("?")[0].endswith(PATH_ENDINGS) and get_inherited(
             current_recorder
         )
         if recorder and (found := _SIGNATURE.match(request.headers.get("Authorization", ""))):
@@ -41,7 +41,7 @@ def hook(auth: ModuleType) -> None:
     auth.SigV4Auth.add_auth = add_auth
 
 
-def headers_for(url: str, given: Mapping[str, str], content: bytes) -> dict[str, str]:
+def build_headers(url: str, given: Mapping[str, str], content: bytes) -> dict[str, str]:
     """Return the headers of a POST request for a new body.
 
     Raises:
@@ -51,7 +51,7 @@ def headers_for(url: str, given: Mapping[str, str], content: bytes) -> dict[str,
     headers["content-length"] = str(len(content))
     if (found := _SIGNATURE.match(headers.get("authorization", ""))) is None:
         return headers
-    recorder = inherited(current_recorder)
+    recorder = get_inherited(current_recorder)
     if not recorder or (signer := _signers.get(recorder, {}).get(found[1])) is None:
         raise NonRetryableError(
             "A signed request that receives a hint must be signed by botocore, got another "

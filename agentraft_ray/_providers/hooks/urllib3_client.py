@@ -15,7 +15,7 @@ from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.exchange import ModelRequest, is_observed
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
-from agentraft_ray._providers.hooks.signatures import headers_for
+from agentraft_ray._providers.hooks.signatures import build_headers
 from agentraft_ray._util.blocking import run_blocking
 
 # The paid operations of Bedrock that report no usage. Their paths resemble those of free ones.
@@ -95,7 +95,7 @@ class _Call(HttpCall):
     def change(self, url: str, content: bytes) -> None:
         # The target is an absolute URL only if a proxy receives it.
         target = "/" + url.split("/", 3)[3] if self._request[0].startswith("/") else url
-        self._request = target, content, headers_for(url, self.headers, content)
+        self._request = target, content, build_headers(url, self.headers, content)
 
     async def send(self) -> tuple[int, Mapping[str, str]]:
         self.response = self._original(*self._request)

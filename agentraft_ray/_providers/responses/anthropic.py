@@ -98,7 +98,7 @@ def usage_of(usage: Json, model: str) -> ModelUsage:
         web_searches=(usage.get("server_tool_use") or {}).get("web_search_requests") or 0,
         speed=usage.get("speed"),
     )
-    parts = (main, *_omitted(usage.get("iterations") or [], main))
+    parts = (main, *_omitted_usage(usage.get("iterations") or [], main))
     if len(parts) == 1:
         return main
     return replace(
@@ -112,7 +112,7 @@ def usage_of(usage: Json, model: str) -> ModelUsage:
     )
 
 
-def _omitted(iterations: list[Json], main: ModelUsage) -> Iterator[ModelUsage]:
+def _omitted_usage(iterations: list[Json], main: ModelUsage) -> Iterator[ModelUsage]:
     """Yield the usage of compactions, advisors and models that declined before a fallback."""
     fallbacks = [entry.get("model") for entry in iterations if entry["type"] == "fallback_message"]
     for entry in iterations:

@@ -10,7 +10,7 @@ from pathlib import Path
 from agentraft_ray._serving.addresses.version import Manifest, ModelVersion, accessing
 from agentraft_ray._util.locations import open_location
 
-__all__ = ["FolderVersion", "cache_home", "manifest_of", "sha256_of"]
+__all__ = ["FolderVersion", "build_manifest", "cache_home", "hash_file"]
 
 _LARGE_BYTES = 32 * 1024**2
 
@@ -33,20 +33,20 @@ class FolderVersion(ModelVersion):
         """Return the folder, after checking its files."""
         with accessing(self.address):
             for name in self.model_files:
-                if sha256_of(self._path / name) != self._checksum(name):
-                    raise self._changed(name)
+                if hash_file(self._path / name) != self._checksum(name):
+                    raise self._changed_file_error(name)
         return self._path
 
     def _checksum(self, name: str) -> str:
         if name not in self._checksums:
-            self._checksums[name] = sha256_of(self._path / name)
+            self._checksums[name] = hash_file(self._path / name)
         return self._checksums[name]
 
     def _read(self, name: str) -> bytes:
         data = (self._path / name).read_bytes()
         checksum = hashlib.sha256(data).hexdigest()
         if len(data) != self.sizes[name] or self._checksums.setdefault(name, checksum) != checksum:
-            raise self._changed(name)
+            raise self._changed_file_error(name)
         return data
 
     def _read_start(self, name: str, length: int) -> bytes:
@@ -58,14 +58,14 @@ def cache_home() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 
 
-def manifest_of(folder: Path, names: list[str]) -> Manifest:
+def build_manifest(folder: Path, names: list[str]) -> Manifest:
     """Return the manifest of some files in a folder."""
     return Manifest(
-        {name: ((folder / name).stat().st_size, sha256_of(folder / name)) for name in names}
+        {name: ((folder / name).stat().st_size, hash_file(folder / name)) for name in names}
     )
 
 
-def sha256_of(file: Path) -> str:
+def hash_file(file: Path) -> str:
     """Return a file's SHA-256. A machine reads a large file only once, until the file changes."""
     status = file.stat()
     if status.st_size < _LARGE_BYTES:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
-from agentraft_ray._serving.addresses.folders import FolderVersion, cache_home, sha256_of
+from agentraft_ray._serving.addresses.folders import FolderVersion, cache_home, hash_file
 from agentraft_ray._serving.addresses.version import ModelVersion
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.tracebacks import brief
@@ -79,7 +79,7 @@ class _HubVersion(ModelVersion):
     def directory(self) -> Path:
         # The weights come last, because they mark a download as complete.
         for name in sorted(self.model_files, key=lambda name: name in self.weights):
-            if sha256_of(file := self._download(name)) != self._checksum(name):
+            if hash_file(file := self._download(name)) != self._checksum(name):
                 raise InvalidConfig(
                     f"{file} differs from the file on the Hugging Face Hub. Delete "
                     f"{_folder(self.address)} to download the model again."
@@ -87,7 +87,7 @@ class _HubVersion(ModelVersion):
         return self._snapshot
 
     def _checksum(self, name: str) -> str:
-        return self._large.get(name) or sha256_of(self._download(name))
+        return self._large.get(name) or hash_file(self._download(name))
 
     def _read(self, name: str) -> bytes:
         return self._download(name).read_bytes()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from agentraft_ray._serving.addresses.folders import cache_home, manifest_of
+from agentraft_ray._serving.addresses.folders import build_manifest, cache_home
 from agentraft_ray._serving.addresses.version import (
     MANIFEST,
     Manifest,
@@ -81,7 +81,7 @@ class StoredVersion(ModelVersion):
         for name in self.model_files:
             (folder / name).parent.mkdir(exist_ok=True)
             self._store.download(name, folder / name)
-        manifest = manifest_of(folder, self.model_files)
+        manifest = build_manifest(folder, self.model_files)
         self._check(manifest)
         copy.write(MANIFEST, msgspec.json.encode(manifest))
 
@@ -92,7 +92,7 @@ class StoredVersion(ModelVersion):
         for name, (size, checksum) in received.files.items():
             found = checksum if name in self._saved else tags.get(name)
             if (size, found) != (self.sizes[name], self._checksum(name)):
-                raise self._changed(name)
+                raise self._changed_file_error(name)
 
     def _checksum(self, name: str) -> str:
         return self._saved[name][1] if name in self._saved else self._tags[name]
@@ -115,7 +115,7 @@ def cached_directory(digest: str) -> Path | None:
     folder = _cache() / digest
     with contextlib.suppress(OSError, msgspec.DecodeError):
         saved = msgspec.json.decode((folder / MANIFEST).read_bytes(), type=Manifest)
-        if saved == manifest_of(folder, list(saved.files)):
+        if saved == build_manifest(folder, list(saved.files)):
             return folder
     return None
 
@@ -149,7 +149,7 @@ def publish(folder: Path, address: str | os.PathLike[str]) -> None:
     store = open_store(address)
     with accessing(store.url, "written"):
         names = [file.name for file in open_location(folder).files() if file.name != MANIFEST]
-        manifest = manifest_of(folder, names)
+        manifest = build_manifest(folder, names)
         store.write(MANIFEST, UNFINISHED)
         for file in store.files():
             if is_model_file(file.name):  # An interrupted call has left it.

@@ -78,7 +78,7 @@ def accessing(address: str, action: str = "read") -> Iterator[None]:
 
 
 class ModelVersion(ABC):
-    """The files that an address held when it was resolved. It can be pickled.
+    """The files that an address had when it was resolved. It can be pickled.
 
     Attributes:
         address: An absolute path, a Hugging Face id or a URL.
@@ -193,7 +193,7 @@ class ModelVersion(ABC):
             f"{self}/{name} is missing. Check that the address contains a complete model."
         )
 
-    def _changed(self, name: str) -> InvalidConfig:
+    def _changed_file_error(self, name: str) -> InvalidConfig:
         advice = f" To accept an edit, delete {MANIFEST}." if MANIFEST in self else ""
         return InvalidConfig(
             f"{self}/{name} has changed since the model was saved or opened. Copy the model "

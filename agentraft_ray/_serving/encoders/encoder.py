@@ -52,8 +52,8 @@ class Encoder:
             for positions in _passes(inputs):
                 rows = [torch.tensor(inputs[at], device=device) for at in positions]
                 states = self._model(
-                    input_ids=_padded(rows, padding),
-                    attention_mask=_padded(list(map(torch.ones_like, rows)), 0),
+                    input_ids=_pad(rows, padding),
+                    attention_mask=_pad(list(map(torch.ones_like, rows)), 0),
                 )[0]
                 for at, vectors in zip(positions, states, strict=True):
                     start = 0 if self._head is None else output_start(inputs[at])
@@ -81,5 +81,5 @@ def _passes(inputs: Sequence[list[int]]) -> Iterator[list[int]]:
         yield positions
 
 
-def _padded(rows: list[Any], value: int) -> Any:
+def _pad(rows: list[Any], value: int) -> Any:
     return torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=value)

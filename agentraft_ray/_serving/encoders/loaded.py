@@ -13,20 +13,20 @@ from agentraft_ray._serving.encoders.classifier import Classifier
 from agentraft_ray._serving.encoders.tokenizer import Tokenizer
 from agentraft_ray._serving.model_files import ModelFiles
 
-__all__ = ["MAX_CACHED_MODELS", "classifier_of", "tokenizer_of"]
+__all__ = ["MAX_CACHED_MODELS", "load_classifier", "load_tokenizer"]
 
 MAX_CACHED_MODELS = 16
 
 
 @cached(LRUCache(MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
-def tokenizer_of(files: ModelFiles) -> Tokenizer:
+def load_tokenizer(files: ModelFiles) -> Tokenizer:
     """Return the tokenizer of a head or classifier."""
     assert files.base is not None
     return Tokenizer(files.base.read("tokenizer.json"))
 
 
 @cached(LRUCache(MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
-def classifier_of(files: ModelFiles) -> Classifier:
+def load_classifier(files: ModelFiles) -> Classifier:
     """Return the linear layers of a classifier."""
     assert files.base is not None
     return Classifier.read(files.base)

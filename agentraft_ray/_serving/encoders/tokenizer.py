@@ -33,7 +33,7 @@ class Tokenizer:
         """Return the token ids of a text, between the model's first and last special token."""
         return list(self._tokenizer.encode(text.encode(errors="replace").decode()).ids)
 
-    def start_of(self, text: str, max_tokens: int) -> tuple[list[int], bool]:
+    def encode_start(self, text: str, max_tokens: int) -> tuple[list[int], bool]:
         """Return at most `max_tokens` ids of a text, and whether the text was cut."""
         start = text[: max_tokens * _MAX_CHARS_PER_TOKEN]
         tokens = self.encode(start)

@@ -9,8 +9,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from agentraft_ray._providers.attachments import Content
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
-from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.base import (
+    Completion,
+    ProviderConfig,
+    completion_of,
+    merge_options,
+    read,
+)
+from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._providers.openai import chat_request
@@ -53,9 +59,9 @@ class EngineChat:
         engines = current_engines()
         if (fault := await self._wait_for_server(engines)) is not None:
             raise _error_of(fault, config, self.settings)
-        body = merged(chat_request(config, traits, system, user), config.options)
+        body = merge_options(chat_request(config, traits, system, user), config.options)
         exchange = Exchange(_request_of(config, body))
-        with await exchange.admitted():
+        with await exchange.acquire_permit():
             try:
                 response = await self._send_while_running(engines, body, timeout_s)
                 while response == HELD:  # After an outage, the request would have lost its turn.
@@ -63,9 +69,9 @@ class EngineChat:
                         response = await self._send_while_running(engines, body, timeout_s)
                 if not isinstance(response, VerifierFault):
                     response = {**response, "model": config.model}  # The server uses an alias.
-                    exchange.received(response)
+                    exchange.report_response(response)
             except BaseException as error:
-                exchange.failed(error)
+                exchange.report_failure(error)
                 raise
         exchange.finish()
         if isinstance(response, VerifierFault):
@@ -85,7 +91,7 @@ class EngineChat:
         if body["max_tokens"] >= self.settings.max_prompt_tokens:
             # vLLM rejects such a limit. Without one, the reply may fill the rest of the context.
             body = {name: value for name, value in body.items() if name != "max_tokens"}
-        with unmetered():  # The hook would meter the HTTP request to a child process again.
+        with suspend_metering():  # The hook would meter the HTTP request to a child process again.
             request = asyncio.ensure_future(engines.chat(self.settings, body))
         try:
             async with asyncio.timeout(timeout_s):

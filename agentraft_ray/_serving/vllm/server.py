@@ -28,7 +28,7 @@ from typing import IO, Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._providers.hooks.exchange import request_counter
 from agentraft_ray._serving.model_files import adapter_path, servable_path
@@ -183,7 +183,7 @@ class SupervisedServer:
         self._lora_problem = lora_problem(settings)  # If set, only the base model is served.
         self._loop = asyncio.new_event_loop()
         # Health checks must not be charged to the step that happens to start the server.
-        with unmetered(), assigned(request_counter, None):
+        with suspend_metering(), assigned(request_counter, None):
             self._task = self._loop.create_task(self._supervise())
         self._thread = threading.Thread(
             target=self._run_loop, name=f"vllm {settings.key}", daemon=True

@@ -39,9 +39,9 @@ from agentraft_ray._worker.journal.failures import has_lost_reply
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.listed_effects import (
     abandoned_effects,
-    listed,
     outermost,
     shown_arguments,
+    to_listed_effect,
 )
 from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.checkpoint._log.traces import StartedEffect
@@ -81,7 +81,7 @@ class NewCall(NamedTuple):
     def entities(self) -> tuple[bytes, ...]:
         return self.details.entities if self.details else ()
 
-    def listed(self) -> ListedCall:
+    def to_listed_call(self) -> ListedCall:
         """Return the call as a question shows it."""
         data = self.details.arguments.data if self.details and self.details.arguments else None
         arguments = decode_output(data) if data else {}
@@ -125,8 +125,8 @@ class NewCall(NamedTuple):
         """Return True if `may_rename` holds, or would hold apart from some of the values."""
         if not self.is_once or effect.record.kind != "effect" or self.resembles(effect):
             return False
-        old = listed(effect).call.arguments
-        new = self.listed().arguments
+        old = to_listed_effect(effect).call.arguments
+        new = self.to_listed_call().arguments
         is_reworded = old.keys() == new.keys() and not old.items().isdisjoint(new.items())
         return is_reworded or self.may_rename(effect)
 
@@ -149,7 +149,11 @@ class Accounting:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
         await self._history.await_stops()
         await self._history.refresh_if_stale()
-        if await self._unaccounted() or await self._undecided() or await self._lost_replies():
+        if (
+            await self._find_unaccounted()
+            or await self._find_undecided()
+            or await self._lost_replies()
+        ):
             return True
         for check in self._history.preconditions:
             await check(self._scope)
@@ -166,7 +170,7 @@ class Accounting:
         if not undone or undone[-1].content == call.content:  # That human has seen this call.
             return
         if catalog.doubts(undone[-1], self._scope):
-            shown = describe_call(call.listed())
+            shown = describe_call(call.to_listed_call())
             text = f"The step requests {shown} again, although an equal effect was undone."
             await self._execution.ask_to_continue(self._scope, (b"undone", call.id), text)
 
@@ -176,7 +180,7 @@ class Accounting:
         That is not so if the step has made the same call before that effect, and was blocked.
         """
         call = self._call
-        unaccounted = await self._unaccounted()
+        unaccounted = await self._find_unaccounted()
         assert call is not None
         ids = {effect.ref.id for effects in unaccounted.values() for effect in effects}
         return any(
@@ -189,7 +193,7 @@ class Accounting:
                 or effect.ref.lineage != self._catalog.lineage
                 or effect.record.name == call.once_name
             )
-            for effect in await self._undecided()
+            for effect in await self._find_undecided()
         )
 
     async def settle(self) -> None:
@@ -206,12 +210,12 @@ class Accounting:
     async def _settle(self) -> None:
         history = self._history
         await history.refresh()
-        unaccounted = await self._unaccounted()
+        unaccounted = await self._find_unaccounted()
         may_act = any(known.id in self._catalog.unfinished for known in unaccounted)
-        if unaccounted and (may_act or await self._undecided()):
+        if unaccounted and (may_act or await self._find_undecided()):
             await history.await_requests(self._scope.path)
         if not await self._ask() and not await self._ask_about_lost_reply():
-            for known in await self._unaccounted():
+            for known in await self._find_unaccounted():
                 await history.waive(known)
 
     async def finish(self) -> None:
@@ -226,12 +230,12 @@ class Accounting:
 
     # --- the selection of the effects ---
 
-    async def _unaccounted(self) -> dict[KnownEffect, list[StartedEffect]]:
+    async def _find_unaccounted(self) -> dict[KnownEffect, list[StartedEffect]]:
         """Return the effects that nothing accounts for, and the children that may still act."""
         history = self._history
         catalog = self._catalog
         found = {}
-        for known in history.unrequested(self._scope.path):
+        for known in history.find_unrequested(self._scope.path):
             if self._call is None and not known.is_due:
                 continue
             effects = outermost(await catalog.effects_of(known))
@@ -242,18 +246,18 @@ class Accounting:
                 history.excuse(known)
         return {known: it for known, it in found.items() if not history.has_requested(known.id)}
 
-    async def _undecided(self) -> list[StartedEffect]:
+    async def _find_undecided(self) -> list[StartedEffect]:
         """Return the effects that need an answer for this call."""
         found = [
             effect
-            for known, effects in (await self._unaccounted()).items()
+            for known, effects in (await self._find_unaccounted()).items()
             if not known.may_be_skipped
             for effect in effects
         ]
         if (call := self._call) is None:
-            found += await self._abandoned()
+            found += await self._find_abandoned()
         elif not call.is_child:
-            found += await self.similar(call) + await self._renamed(call)
+            found += await self.similar(call) + await self._find_renamed(call)
         return [it for it in {it.ref.id: it for it in found}.values() if not self._is_kept(it)]
 
     def _is_kept(self, effect: StartedEffect) -> bool:
@@ -270,7 +274,7 @@ class Accounting:
                 break
         return False
 
-    async def _abandoned(self) -> list[StartedEffect]:
+    async def _find_abandoned(self) -> list[StartedEffect]:
         """Return the effects that one child has left to another, which has since given them up."""
         history = self._history
         children = {it.id for it in history.known.values() if it.is_due}
@@ -308,13 +312,13 @@ class Accounting:
         if history.follows_dropped:
             found += [
                 effect
-                for effect in await catalog.dropped()
+                for effect in await catalog.load_dropped()
                 if effect.stands
                 and (call.equals(effect) if effect.is_of_other_step else call.resembles(effect))
             ]
         return found
 
-    async def _renamed(self, call: NewCall) -> list[StartedEffect]:
+    async def _find_renamed(self, call: NewCall) -> list[StartedEffect]:
         """Return the step's kept effects that the call may repeat under another name."""
         history = self._history
         catalog = self._catalog
@@ -346,7 +350,8 @@ class Accounting:
             answer.kind == "continue"
             and history.has_requested(answer.call)
             and (answer.is_compared or is_seen or history.was_shown(known))
-            and {*answer.differing} <= {*differing(listed(effect).call, call.listed())}
+            and {*answer.differing}
+            <= {*differing(to_listed_effect(effect).call, call.to_listed_call())}
             for answer in self._catalog.answers_about(effect.ref)
         ):
             return False
@@ -358,7 +363,7 @@ class Accounting:
             return False
         # Code that has neither a model nor a hint rewords nothing.
         is_plain = not history.has_feedback and not any(
-            it.is_generated for it in self._scope.lineage()
+            it.is_generated for it in self._scope.with_ancestors()
         )
         return not (is_seen and is_plain)
 
@@ -367,7 +372,7 @@ class Accounting:
     async def _ask(self) -> bool:
         """Ask the next question, or return False if none is left."""
         await self._stop_dropped_children()
-        if not (effects := await self._undecided()):
+        if not (effects := await self._find_undecided()):
             return False
         counterpart = self._counterpart(effects)
         effects = [counterpart] if counterpart else effects[:MAX_LISTED_EFFECTS]
@@ -375,10 +380,12 @@ class Accounting:
             if effect.action.status == "unknown" and effect.record.kind == "effect":
                 await self._resolve(effect)
                 return True
-        call = self._call and self._call.listed()
+        call = self._call and self._call.to_listed_call()
         parts = await self._parts()
         question = earlier_effect_question(
-            [listed(effect, parts) for effect in effects], call, is_comparison=bool(counterpart)
+            [to_listed_effect(effect, parts) for effect in effects],
+            call,
+            is_comparison=bool(counterpart),
         )
         subject = (call.id, call.content) if call else ()
         about = (b"earlier", *subject, *sorted(effect.ref.id.encode() for effect in effects))
@@ -457,8 +464,8 @@ class Accounting:
             return None
         if len(alike) > 1 and any(it.is_compared for it in self._catalog.answers_for(call.content)):
             return None
-        shown = call.listed()
-        return min(alike, key=lambda effect: len(differing(listed(effect).call, shown)))
+        shown = call.to_listed_call()
+        return min(alike, key=lambda effect: len(differing(to_listed_effect(effect).call, shown)))
 
     async def _parts(self) -> list[StartedEffect]:
         """Return the effects that may be part of an earlier effect."""
@@ -469,14 +476,16 @@ class Accounting:
             if known.outer or (known.is_child and not history.has_requested(known.id)):
                 found += await catalog.effects_of(known)
         if history.follows_dropped:
-            found += await catalog.dropped()
+            found += await catalog.load_dropped()
         return [effect for effect in found if effect.within]
 
     async def _stop_dropped_children(self) -> None:
         """Stop the children that no step waits for, so that the list of their effects is final."""
         catalog = self._catalog
         execution = self._execution
-        dropped = [known for known in await self._unaccounted() if known.id in catalog.unfinished]
+        dropped = [
+            known for known in await self._find_unaccounted() if known.id in catalog.unfinished
+        ]
         if dropped:
             stop = partial(
                 stop_children,
@@ -536,7 +545,7 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
     """Return a human's answer about an unknown outcome. Suspend the step until there is one."""
     ref = effect.ref
     record = effect.record
-    status = effect.answered(history.catalog.answers_about(ref)).action.status
+    status = effect.with_answers(history.catalog.answers_about(ref)).action.status
     if status != "unknown":
         return status == "succeeded"
     error = record.error.message if record.error else record.details and record.details.error

@@ -48,12 +48,12 @@ class EffectFunction:
         self.annotations = own_annotations(function)
         self.is_method = next(iter(self.signature.parameters), "") == "self"
 
-    def injected(self, offered: Collection[str]) -> set[str]:
+    def injected_parameters(self, offered: Collection[str]) -> set[str]:
         """Return the parameters that a framework supplies, if it offers the others to a model."""
         names = self.signature.parameters.keys()
         return names - offered if names >= {*offered} else set()
 
-    def replaced(
+    def replace_arguments(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return a call's arguments with `values` in place of the arguments of the same name.

@@ -85,7 +85,7 @@ class EffectCatalog:
         Those outputs were kept, or a human has accepted their repetition. Anything else may be the
         old mistake in new words.
         """
-        has_model = any(it.is_generated for it in scope.lineage())
+        has_model = any(it.is_generated for it in scope.with_ancestors())
         return undone.is_doubted or has_model or not self.decided.sources.issubset(undone.sources)
 
     def based_on(self, source: bytes) -> tuple[HumanDecision, ...]:
@@ -95,9 +95,9 @@ class EffectCatalog:
 
     async def effects_of(self, known: KnownEffect) -> list[StartedEffect]:
         """Return an effect, or the effects of a child run."""
-        return self._answered(await self._at(known.position))
+        return self._apply_answers(await self._at(known.position))
 
-    async def dropped(self) -> list[StartedEffect]:
+    async def load_dropped(self) -> list[StartedEffect]:
         """Return the effects that the ancestors of this child run may have given up."""
         if self._dropped is None:
             ctx = self._execution.host.ctx
@@ -105,17 +105,17 @@ class EffectCatalog:
                 dropped_effects, run_id=ctx.run_id, parent=ctx.task.parent, lineage=self.lineage
             )
             self._dropped = await self._execution.use_logs(read)
-        return self._answered(self._dropped)
+        return self._apply_answers(self._dropped)
 
     def forget(self, child: KnownEffect) -> None:
         """Read the effects of a child run again when they are next needed."""
         self._read.pop(child.position, None)
         self.unfinished.pop(child.id, None)
 
-    def _answered(self, effects: list[StartedEffect]) -> list[StartedEffect]:
+    def _apply_answers(self, effects: list[StartedEffect]) -> list[StartedEffect]:
         if not self._answers:
             return effects
-        return [it.answered(self._answers.get(it.action.id, ())) for it in effects]
+        return [it.with_answers(self._answers.get(it.action.id, ())) for it in effects]
 
     async def _at(self, position: int) -> list[StartedEffect]:
         if position in self._read:
@@ -148,5 +148,5 @@ class EffectCatalog:
             return [child] if record.has_acted else []
         if state.finished is None:
             self.unfinished[record.id] = record.name
-        effects = await CallReader(logs.store, logs.cipher, record.name).started(state)
+        effects = await CallReader(logs.store, logs.cipher, record.name).read_effects(state)
         return [effect.inside(child) for effect in effects]

@@ -144,9 +144,9 @@ class ChildCall(StepCall):
         if not (self.details and self.details.child) or self.details.child.has_acted:
             self._history.note_stopped(self.id)
 
-    def failed(self, error: Exception) -> CallOutcome:
+    def error_outcome(self, error: Exception) -> CallOutcome:
         """Return the outcome of a failed child, with a message that names it."""
-        outcome = super().failed(error)
+        outcome = super().error_outcome(error)
         name = self._child.info.name
         if outcome.error and isinstance(error, OutputUndecided) and "is_exhausted" in error.fields:
             fields = {**outcome.error.fields, "is_exhausted": True}
@@ -230,7 +230,7 @@ class ChildCall(StepCall):
                 result.raise_for_error()
                 outcome = CallOutcome(self.encode(result.output, "stored"))
             except AgentRaftError as error:
-                outcome = self.failed(error)
+                outcome = self.error_outcome(error)
             end = self.event("ended" if outcome.error is None else "void", outcome)
             self._history.has_failed_child |= outcome.error is not None
             if exhausted is None:

@@ -43,7 +43,7 @@ async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
     else:
         question = Question(text + _ADVICE_WITHOUT_TYPE, cause="unknown_effect")
 
-    def encoded(answer: str) -> bytes:
+    def encode_answer(answer: str) -> bytes:
         if not answer.strip():
             raise ValueError("the result must not be empty")
         try:
@@ -55,7 +55,7 @@ async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
         except AgentRaftError as error:
             raise ValueError(str(error)) from error
 
-    return await call.execution.valid_answer(call.scope, question_id, question, encoded)
+    return await call.execution.valid_answer(call.scope, question_id, question, encode_answer)
 
 
 def _json_or_text(answer: str) -> Any:

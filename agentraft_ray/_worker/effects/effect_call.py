@@ -26,7 +26,7 @@ from agentraft_ray._protocol.records import (
     EffectRef,
     ErrorInfo,
     GuardCheck,
-    abbreviated,
+    abbreviate,
 )
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, is_reply_lost
@@ -47,7 +47,7 @@ from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.execution import Backoff, Pause
 from agentraft_ray._worker.journal.failures import encode_failure
 from agentraft_ray.checkpoint._log.lineage import CORRECTED, WITHDRAWN
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
 from agentraft_ray.guard._rules import blocked_error
@@ -320,7 +320,7 @@ class EffectCall(StepCall):
             )
             message = f"the effect {self.public_name!r} did not start, because {reason}."
             await self.execution.abort_with(NonRetryableError(message))
-        runs = abbreviated(", ".join(ledger.expired), _MAX_LIST_CHARS)
+        runs = abbreviate(", ".join(ledger.expired), _MAX_LIST_CHARS)
         await self.execution.ask_to_continue(
             self.scope,
             (b"expired", self.id, runs.encode()),
@@ -440,7 +440,7 @@ class EffectCall(StepCall):
         async def execute() -> CallOutcome | None:
             outcome = None
             try:
-                with execution.opened(self.bridge, self.scope):
+                with execution.track_open_call(self.bridge, self.scope):
                     self.scope.is_effect = True  # It may now finish even if the attempt ends.
                     outcome = await self._execute(ledger, position, check, is_resumed=is_resumed)
                     return outcome
@@ -451,7 +451,7 @@ class EffectCall(StepCall):
                     self._lease.abandon()
 
         self._is_executing = True
-        outcome = await self.bridge.shielded(
+        outcome = await self.bridge.run_shielded(
             execute(), lambda: execution.is_closed or not self._is_delivering
         )
         if outcome is None or outcome.outage is None:
@@ -580,13 +580,13 @@ class EffectCall(StepCall):
         except Exception as error:
             message = (
                 f"the effect {self.public_name!r} has happened, but its result cannot be "
-                f"stored: {described(error)}"
+                f"stored: {describe_for_log(error)}"
             )
             raise EffectResultLost(message) from error
 
-    def failed(self, error: Exception) -> CallOutcome:
+    def error_outcome(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception. `EffectResultLost` keeps its own message."""
-        outcome = super().failed(error)
+        outcome = super().error_outcome(error)
         if outcome.error is None or not isinstance(error, EffectResultLost):
             return outcome
         return outcome._replace(error=replace(outcome.error, message=str(error)))

@@ -19,7 +19,7 @@ from agentraft_ray._worker.effects.lease_messages import (
 )
 from agentraft_ray._worker.journal.execution import Execution, Pause
 from agentraft_ray._worker.journal.scopes import Scope
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 
 _log = logging.getLogger("agentraft_ray")
@@ -154,7 +154,7 @@ class EntityLease:
     async def _stop_waiting(self, holder: Holder) -> NoReturn:
         reason = f"{self._request.name} waits for {holder.name} in run {holder.run_id}"
         is_child = bool(self._execution.host.ctx.task.parent)
-        if is_child or any(scope.is_effect for scope in self._scope.lineage()):
+        if is_child or any(scope.is_effect for scope in self._scope.with_ancestors()):
             raise NonRetryableError(
                 f"the effect did not run, because {reason} and may be deadlocked. If it is "
                 "called inside another effect, list all entities in the entity= of that effect."
@@ -177,7 +177,7 @@ class EntityLease:
                     "run %s: the effect %r could not release its entity: %s",
                     run_id,
                     request.name,
-                    described(error),
+                    describe_for_log(error),
                     extra={"run_id": run_id},
                 )
             return LeaseReply()

@@ -274,7 +274,7 @@ class EffectHistory:
 
     # --- effects that the step has not requested again ---
 
-    def unrequested(self, path: bytes) -> list[KnownEffect]:
+    def find_unrequested(self, path: bytes) -> list[KnownEffect]:
         """Return the effects that nothing accounts for, except those inside the call `path`."""
         settled = (self._requested, self._excused, self.waived)
         self._open = [it for it in self._open if not any(it.id in ids for ids in settled)]
@@ -296,17 +296,17 @@ class EffectHistory:
         return False
 
     async def await_requests(self, path: bytes) -> None:
-        """Wait until the `unrequested` effects are requested again, or the step is idle."""
+        """Wait until the unrequested effects are requested again, or the step is idle."""
         execution = self.execution
 
         async def follow_other_steps() -> None:
-            while not all(effect.is_own for effect in self.unrequested(path)):
+            while not all(effect.is_own for effect in self.find_unrequested(path)):
                 await self.refresh()
                 await execution.sleep(POLL_S)
 
         following = execution.host.detach(follow_other_steps())
         try:
-            await execution.wait_while_active(lambda: bool(self.unrequested(path)))
+            await execution.wait_while_active(lambda: bool(self.find_unrequested(path)))
         finally:
             following.cancel()
         await self.refresh()
@@ -341,21 +341,21 @@ class EffectHistory:
             if view.may_lack_effects:
                 await self.ledger()
         await execution.sleep(0)  # Let the callbacks of `note_replay` run.
-        is_due = any(effect.is_due for effect in self.unrequested(b""))
+        is_due = any(effect.is_due for effect in self.find_unrequested(b""))
         if self.is_stale or is_due or self.may_lack_replies:
             await self.refresh()
 
     async def drop_unrequested(self) -> None:
         """Give up the effects and child runs that a step has returned without."""
         unused = self._excused - self._requested - self._shown
-        omitted = [effect for effect in self.unrequested(b"") if effect.is_due]
+        omitted = [effect for effect in self.find_unrequested(b"") if effect.is_due]
         for effect in (*omitted, *(it for it in self.known.values() if it.id in unused)):
             if effect.is_held:
                 await self.execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
 
     def unrequested_ids(self, scope: Scope) -> set[bytes]:
         """Return the ids of the effects and child runs that a new call may be asked about."""
-        return {effect.id for effect in self.unrequested(scope.path)}
+        return {effect.id for effect in self.find_unrequested(scope.path)}
 
     def has_effect_after(self, position: int) -> bool:
         """Return True if an effect in the step's journal may depend on an earlier outcome."""
@@ -376,16 +376,16 @@ class EffectHistory:
             return ()
         earlier = {it.id: await self._child(it) for it in self._own_children}
 
-        def replaced() -> tuple[str, ...]:
+        def find_replaced() -> tuple[str, ...]:
             left = [child for key, child in earlier.items() if key not in self._requested]
             same = [child for child in left if child.pipeline == pipeline]
             return tuple(child.run_id for child in same or left if child.may_have_decisions)
 
         # A replay may still request the children in its journal.
         if not self._has_diverged and any(it.path for it in self._own_children):
-            await self.execution.wait_while_active(lambda: bool(replaced()))
-            self._has_diverged |= bool(replaced())
-        return replaced()
+            await self.execution.wait_while_active(lambda: bool(find_replaced()))
+            self._has_diverged |= bool(find_replaced())
+        return find_replaced()
 
     async def _child(self, effect: KnownEffect) -> _Child:
         async with self._describing:

@@ -22,7 +22,7 @@ from agentraft_ray._util.import_hooks import after_import
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray._util.throttled_log import warn_once
-from agentraft_ray._worker.effects.write_requests import count_writes, is_refusal, unobserved
+from agentraft_ray._worker.effects.write_requests import count_writes, is_refusal, suspend_counting
 from agentraft_ray._worker.journal.failures import Disconnected
 
 __all__ = [
@@ -69,15 +69,15 @@ def is_session_usable(session: Any) -> bool:
 
 def unsent_failure() -> Disconnected:
     """Return the failure of a request whose session had ended before the request was sent."""
-    return _disconnected(ConnectionRefusedError("the session with the MCP server has ended"))
+    return _disconnected_error(ConnectionRefusedError("the session with the MCP server has ended"))
 
 
 def broken_failure() -> Disconnected:
     """Return the failure of a request whose session has ended before its reply was delivered."""
-    return _disconnected(ConnectionResetError("the connection closed before the reply"))
+    return _disconnected_error(ConnectionResetError("the connection closed before the reply"))
 
 
-def _disconnected(cause: Exception) -> Disconnected:
+def _disconnected_error(cause: Exception) -> Disconnected:
     error = Disconnected(f"the MCP server is unavailable: {str(cause) or type(cause).__name__}")
     error.__cause__ = cause
     return error
@@ -151,7 +151,7 @@ class McpRequest:
         if self._was_closed:
             return unsent_failure()
         if self._network_error is not None:
-            return _disconnected(self._network_error)
+            return _disconnected_error(self._network_error)
         if self.response is not None and self.response.is_error:
             return self._explain_status()
         if isinstance(error, asyncio.CancelledError):
@@ -227,7 +227,7 @@ def _hook_http(httpx: ModuleType) -> None:
         if current is None and not any(name.startswith("mcp-") for name in request.headers):
             return await send(client, request, *args, **options)
         # A handshake or a list of tools is a POST too, but changes nothing.
-        with unobserved():
+        with suspend_counting():
             if current is None or request.method != "POST" or _is_notification(request):
                 return await send(client, request, *args, **options)
             try:

@@ -97,7 +97,7 @@ class RuleCheck:
         recorded = []
         self._undecided = None
         for verdict in verdicts:
-            recorded.append(own := self._recorded(verdict, position))
+            recorded.append(own := self._to_guard_verdict(verdict, position))
             is_first_doubt = own.outcome == "abstain" and self._undecided is None
             if own.outcome == "unavailable" or is_first_doubt:
                 self._undecided = verdict
@@ -142,10 +142,10 @@ class RuleCheck:
                 if verdict.cost is not FREE:
                     ctx.add_cost(verdict.cost, is_extra=True)
                 if verdict.outcome != "pass":
-                    verdicts[index] = self._logged(verdict)
+                    verdicts[index] = self._log_if_error(verdict)
         return verdicts
 
-    def _logged(self, verdict: RuleVerdict) -> RuleVerdict:
+    def _log_if_error(self, verdict: RuleVerdict) -> RuleVerdict:
         """Return the verdict, after logging a rule's error."""
         if verdict.outcome == "error":
             ctx = self._execution.host.ctx
@@ -160,7 +160,7 @@ class RuleCheck:
             )
         return verdict
 
-    def _recorded(self, verdict: RuleVerdict, position: int) -> GuardVerdict:
+    def _to_guard_verdict(self, verdict: RuleVerdict, position: int) -> GuardVerdict:
         digest = self._call.spec.arguments
         if verdict.outcome == "abstain" and not self._unchecked.is_shadow:
             question = self._approval.question_id(verdict.rule, position)

@@ -65,7 +65,7 @@ def _is_write(method: object) -> bool:
     return bool(_current_observers()) and str(method).upper() not in _SAFE_METHODS
 
 
-def unobserved() -> AbstractContextManager[None]:
+def suspend_counting() -> AbstractContextManager[None]:
     """Do not count the requests of a block, whose caller uses `count_writes` instead."""
     return assigned(_observers, ())
 
@@ -89,7 +89,7 @@ def _sending() -> Iterator[None]:
         raise
 
 
-def _answered(status: int) -> None:
+def _uncount_if_refused(status: int) -> None:
     if is_refusal(status) or status in _METHOD_PRESERVING_REDIRECTS:
         count_writes(-1)
 
@@ -100,7 +100,7 @@ def _httpx_request(send: _Method) -> _Method:
             return send(self, request)
         with _sending():
             response = send(self, request)
-        _answered(response.status_code)
+        _uncount_if_refused(response.status_code)
         return response
 
     return wrapper
@@ -112,7 +112,7 @@ def _httpx_async_request(send: _Method) -> _Method:
             return await send(self, request)
         with _sending():
             response = await send(self, request)
-        _answered(response.status_code)
+        _uncount_if_refused(response.status_code)
         return response
 
     return wrapper
@@ -140,7 +140,7 @@ def _getresponse(receive: _Method) -> _Method:
     def wrapper(self: Any) -> Any:
         response = receive(self)
         if getattr(self, _IS_WRITE, False):
-            _answered(response.status)
+            _uncount_if_refused(response.status)
         return response
 
     return wrapper
@@ -153,7 +153,7 @@ def _aiohttp_start(receive: _Method) -> _Method:
             return await receive(self, *args, **kwargs)
         count_writes(1)
         result = await receive(self, *args, **kwargs)
-        _answered(self.status)
+        _uncount_if_refused(self.status)
         return result
 
     return wrapper

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Protocol, runtime_checkable
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._util.running_step import running_step
 from agentraft_ray.pipeline import StepContext
 
@@ -94,7 +94,7 @@ class HumanAnswer(str):  # noqa: SLOT000 - a subclass of str cannot store slots
     def to(cls, question: str, key: str, text: str) -> HumanAnswer:
         """Return the answer `text` to the question that `key` identifies."""
         answer = cls(text)
-        answer._question = abbreviated(question, _MAX_QUOTED_CHARS)
+        answer._question = abbreviate(question, _MAX_QUOTED_CHARS)
         answer._key = key
         return answer
 
@@ -114,7 +114,7 @@ class HumanAnswer(str):  # noqa: SLOT000 - a subclass of str cannot store slots
             return True
         journal = ctx.host.journal
         assert isinstance(journal, _Clarifier)
-        quoted = abbreviated(str(self), _MAX_QUOTED_CHARS)
+        quoted = abbreviate(str(self), _MAX_QUOTED_CHARS)
         return journal.clarify(
             f"{self._key} {self}",
             f"{self._question} (The answer {quoted!r} is not a clear yes or no.)",

@@ -18,11 +18,11 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
-from agentraft_ray._util.blocking import awaited, is_async, run_blocking
+from agentraft_ray._util.blocking import is_async, maybe_await, run_blocking
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.lending import lenders, waits_for_run
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads"]
@@ -91,7 +91,7 @@ class HostLoop:
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the host's event loop. In a thread without an event loop, this blocks."""
-        result: T = await awaited(self.enter(lambda bridge: bridge.on_host(work)))
+        result: T = await maybe_await(self.enter(lambda bridge: bridge.on_host(work)))
         return result
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
@@ -179,7 +179,8 @@ class _ThreadResult(NamedTuple):
     def unwrap(self) -> Any:
         # These exceptions cannot pass through an event loop.
         if isinstance(self.error, SystemExit | KeyboardInterrupt | StopIteration):
-            raise RuntimeError(f"the function raised {described(self.error)}") from self.error  # noqa: TRY004 - not a type check
+            message = f"the function raised {describe_for_log(self.error)}"
+            raise RuntimeError(message) from self.error  # noqa: TRY004 - not a type check
         if self.error is not None:
             raise self.error
         return self.output
@@ -207,7 +208,7 @@ class Bridge:
         """Call `callback` on the host's event loop, before any later work of this caller."""
         callback()
 
-    async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
+    async def run_shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
         """Return the result of `work`, which continues even if the caller is cancelled.
 
         A cancelled caller keeps waiting for the result unless `may_leave()` returns True. This must
@@ -221,7 +222,7 @@ class Bridge:
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
         """Call a sync or async user function, or raise TimeoutError after `timeout_s` seconds."""
         async with asyncio.timeout(timeout_s):
-            return await awaited(fn() if is_async(fn) else await self._in_thread(fn))
+            return await maybe_await(fn() if is_async(fn) else await self._in_thread(fn))
 
     async def _in_thread(self, fn: Callable[[], Any]) -> Any:
         host = self._host
@@ -335,7 +336,7 @@ class _ThreadBridge(_RemoteBridge):
         if not inspect.isawaitable(output):
             return output
         # A wrapper that is cancelled before it starts would not close a coroutine inside it.
-        work = output if inspect.iscoroutine(output) else awaited(output)
+        work = output if inspect.iscoroutine(output) else maybe_await(output)
         return _result(self._host.submit(work), until)
 
 

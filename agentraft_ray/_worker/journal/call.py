@@ -18,9 +18,9 @@ from agentraft_ray._protocol.records import (
     CallStage,
     ErrorInfo,
 )
-from agentraft_ray._providers.callers import unmetered
-from agentraft_ray._providers.hooks.errors import revealed
-from agentraft_ray._providers.limited_calls import limited
+from agentraft_ray._providers.callers import suspend_metering
+from agentraft_ray._providers.hooks.errors import unwrap_hidden_error
+from agentraft_ray._providers.limited_calls import limit_call
 from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import assigned
@@ -48,7 +48,11 @@ from agentraft_ray._worker.journal.recording import (
 )
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.checkpoint._log.outputs import AncestorOutputs, PastType
-from agentraft_ray.checkpoint._log.sanitize import described, plain_text, type_mismatch_verdict
+from agentraft_ray.checkpoint._log.sanitize import (
+    describe_for_log,
+    plain_text,
+    type_mismatch_verdict,
+)
 from agentraft_ray.errors import (
     ActionBlocked,
     CallFailed,
@@ -180,9 +184,14 @@ class StepCall:
         outermost = next(filter(self._finished.__contains__, reversed(scope.ancestors)), scope)
         siblings = self._finished.setdefault(outermost, {})
         try:
-            with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
+            with (
+                execution.track_open_call(self.bridge, scope),
+                scope.track_overlap(current_scope.get()),
+            ):
                 outcome = (
-                    siblings.get(scope.path) or await self._replayed() or await self._produced()
+                    siblings.get(scope.path)
+                    or await self._replay_outcome()
+                    or await self._produce_outcome()
                 )
                 if self._source is not None and execution.interceptor is not None:
                     await execution.interceptor.note_replay(self, self._source)
@@ -284,7 +293,7 @@ class StepCall:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
             output = None
-            outcome = self.failed(revealed(error))
+            outcome = self.error_outcome(unwrap_hidden_error(error))
         if substitute is None or outcome.error is not None:
             self._describe(output, outcome)
         else:
@@ -297,7 +306,7 @@ class StepCall:
         spec = self.spec
         if spec.rate_limit is None:
             return await self.bridge.call(fn, spec.timeout_s)
-        async with limited([spec.rate_limit]):
+        async with limit_call([spec.rate_limit]):
             return await self.bridge.call(fn, spec.timeout_s)
 
     def charge(self, cost: Cost, scope: Scope | None) -> None:
@@ -326,7 +335,7 @@ class StepCall:
         is_model_call = trace is not None and trace.kind == "model"
         return self.execution.outage_in(error, is_model_call=is_model_call)
 
-    def failed(self, error: Exception) -> CallOutcome:
+    def error_outcome(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception of the function."""
         name = self.spec.name
         outage = self.outage_in(error)
@@ -335,7 +344,7 @@ class StepCall:
         else:
             info = ErrorInfo(
                 CallFailed.__name__,
-                f"{name!r} failed: {described(error)}",
+                f"{name!r} failed: {describe_for_log(error)}",
                 {"call": name, "kind": type(error).__name__},
             )
         inner_paths = self.execution.inner_causes_of(error, self.scope.path)
@@ -392,7 +401,7 @@ class StepCall:
             view = encode_view(shown, outcome.data)
         self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
 
-    async def _produced(self) -> CallOutcome:
+    async def _produce_outcome(self) -> CallOutcome:
         execution = self.execution
         trace = self.spec.trace
         if trace is not None:
@@ -424,7 +433,7 @@ class StepCall:
                 )
             raise
 
-    async def _replayed(self) -> CallOutcome | None:
+    async def _replay_outcome(self) -> CallOutcome | None:
         execution = self.execution
         if not execution.is_recorded(self.scope.path):
             return None
@@ -493,7 +502,7 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
     for attempt in range(limits._max_verifier_faults):
         if attempt:
             await asyncio.sleep(limits._verifier_retry_delay_s * 2.0 ** (attempt - 1))
-        with unmetered(), assigned(around_model_waits, call.execution.clock_stopped):
+        with suspend_metering(), assigned(around_model_waits, call.execution.clock_stopped):
             verdict = await ask_when_ready(verifier, request, deadline_s - time.monotonic())
         call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
         if verdict.kind is not VerdictKind.FAULT:

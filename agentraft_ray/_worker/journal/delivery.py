@@ -61,7 +61,7 @@ class DeliveryOrder:
         self._timer: asyncio.TimerHandle | None = None
 
     @contextmanager
-    def requested(self, path: bytes) -> Iterator[None]:
+    def mark_requested(self, path: bytes) -> Iterator[None]:
         """Mark a recorded outcome as requested, so that it is not skipped while it loads."""
         self._requested.add(path)
         try:
@@ -78,7 +78,7 @@ class DeliveryOrder:
         return bool(self._requested)
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def pause_delivery(self) -> Iterator[None]:
         """Pause the delivery of other outcomes while the context is active."""
         self._holds += 1
         try:

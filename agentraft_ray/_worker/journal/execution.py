@@ -47,7 +47,7 @@ from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.journal.step_budget import StepBudget
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.sanitize import described, plain_text
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log, plain_text
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import Cost
@@ -77,7 +77,7 @@ class Recorder(Protocol):
     ) -> CallAcknowledged | None:
         """Send requests, and wait until they are durable. Return None if the attempt is over."""
 
-    async def recorded(self, position: int) -> CallRecorded | None:
+    async def read_call(self, position: int) -> CallRecorded | None:
         """Return the record at a log position with its output, or None if the attempt is over."""
 
     async def find_effect(self, request: FindEffect) -> EffectStatus | None:
@@ -260,7 +260,7 @@ class Execution:
     # --- calls in progress ---
 
     @contextmanager
-    def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
+    def track_open_call(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
         """Keep the step from being suspended while a call is in progress."""
         self._open[scope] = self._open.get(scope, 0) + 1
         try:
@@ -336,7 +336,7 @@ class Execution:
         entry = self._entries.pop(path)
         cancellation = DeferredCancellation(lambda: self.is_closed)
         lapsed_before_s = self._lapsed_s
-        with self._order.requested(path):
+        with self._order.mark_requested(path):
             record = await cancellation.repeat(lambda: self.read(entry.position))
             if entry.is_inherited and is_outdated(record, entry.position):
                 self.write_later(_as_discarded(record))
@@ -389,7 +389,7 @@ class Execution:
             wait_s += self.limits._replay_idle_s
             # The recorded duration may include an outage, which did not count toward the timeout.
             with (
-                nullcontext() if is_late else self._order.held(),
+                nullcontext() if is_late else self._order.pause_delivery(),
                 self._owner.clock_stopped(),
                 cancellation.caught(),
             ):
@@ -424,7 +424,7 @@ class Execution:
 
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
-        record = await self.recorder.recorded(position)
+        record = await self.recorder.read_call(position)
         if record is None:
             await self.stop()
         return record
@@ -761,7 +761,7 @@ class Execution:
                 ctx.run_id,
                 name,
                 ctx.step_name,
-                described(error),
+                describe_for_log(error),
                 extra={"run_id": ctx.run_id},
             )
         backoff.waited_s = waited_s + delay_s
@@ -887,7 +887,7 @@ class Execution:
 
     def was_suspended_in(self, scope: Scope) -> bool:
         """Return True if the step was suspended while a call inside `scope` was waiting."""
-        return any(scope in call.lineage() for call in self._suspended)
+        return any(scope in call.with_ancestors() for call in self._suspended)
 
     def _warn_not_suspended(self) -> None:
         if not self._running.isdisjoint(self._innermost_calls() - self._paused.keys()):

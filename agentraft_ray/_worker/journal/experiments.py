@@ -44,7 +44,7 @@ __all__ = [
     "ExperimentInterceptor",
     "call_key",
     "child_place",
-    "interceptor_for",
+    "create_interceptor",
     "stop_in",
     "unconfirmed_tool",
 ]
@@ -53,7 +53,7 @@ _STOP = re.compile(r"an experiment cannot (call the unconfirmed tool|imitate the
 _EMPTY = {"boolean": True, "date": dt.date.min, "array": [], "string": ""}
 
 
-def interceptor_for(run_id: str, scope: ExperimentScope | None) -> Interceptor | None:
+def create_interceptor(run_id: str, scope: ExperimentScope | None) -> Interceptor | None:
     """Return the interceptor for a step of a run, or None for an ordinary run."""
     if is_experiment_run(run_id):
         return ExperimentInterceptor(scope or ExperimentScope())
@@ -164,7 +164,7 @@ class ExperimentInterceptor:
     def output(self, ctx: StepContext) -> None:
         return None
 
-    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+    def intercept_output(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
         return data
 
     async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:

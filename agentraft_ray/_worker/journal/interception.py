@@ -133,7 +133,7 @@ class Interceptor(Protocol):
         This may also raise an exception, which counts as an error of the step.
         """
 
-    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+    def intercept_output(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
         """Return the encoded output of a step that has run, or a replacement."""
 
     async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:

@@ -165,11 +165,11 @@ class TraceView(IndexedCalls):
             if details.digests is None:
                 for call in reversed(entry.calls()):
                     if call.name == query.name:
-                        yield from query.among([call], self._hidden(query, call))
+                        yield from query.among([call], self._hidden_arguments(query, call))
             elif query.matches(details.digest_key, details.digests):
                 yield entry.calls()[0]
 
-    def _hidden(self, query: CallQuery, call: TracedCall) -> list[str]:
+    def _hidden_arguments(self, query: CallQuery, call: TracedCall) -> list[str]:
         """Return the arguments of a query that are masked or omitted in a recorded call."""
         return [
             name

@@ -31,14 +31,14 @@ class AnswerForm:
 
         try:
             self._adapter = TypeAdapter(kind)
-            self.schema = self.displayed(self._adapter.json_schema())
+            self.schema = self.format_schema(self._adapter.json_schema())
         except PydanticUserError as error:
             raise TypeError(
                 f"schema must be a data type, got {kind!r:.100}: {error.message}"
             ) from None
 
     @staticmethod
-    def displayed(schema: dict[str, Any]) -> str:
+    def format_schema(schema: dict[str, Any]) -> str:
         """Return a JSON Schema as text, or the empty schema if it is too long to record."""
         text = json.dumps(schema)
         return text if len(text) <= _MAX_SCHEMA_CHARS else "{}"

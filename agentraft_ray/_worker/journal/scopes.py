@@ -99,13 +99,13 @@ class Scope:
         self._counts.clear()
 
     @contextmanager
-    def called_by(self, current: Scope | None) -> Iterator[None]:
+    def track_overlap(self, current: Scope | None) -> Iterator[None]:
         """Count this call as in progress inside the call around `current`, to detect overlaps."""
         self._is_call = True
         # An agent's parallel tools and nodes have scopes of their own, which are not calls.
         callers = (
             scope
-            for scope in (current.lineage() if current else ())
+            for scope in (current.with_ancestors() if current else ())
             if scope._is_call and scope.is_in_guard == self.is_in_guard
         )
         caller = next(callers, None)
@@ -128,7 +128,7 @@ class Scope:
 
     def mark_generated(self) -> None:
         """Mark this node and its ancestors as containing model-generated content."""
-        for scope in self.lineage():
+        for scope in self.with_ancestors():
             # A guard's model does not contribute to the result of the effect.
             scope.is_generated |= scope.is_in_guard == self.is_in_guard
 
@@ -137,7 +137,7 @@ class Scope:
         if cost.tokens:
             self.mark_generated()
         with _counting:
-            for scope in self.lineage():
+            for scope in self.with_ancestors():
                 if scope.cost is not None:
                     scope.cost += msgspec.structs.replace(cost, seconds=0.0)
                     return
@@ -145,7 +145,7 @@ class Scope:
     @property
     def is_in_effect(self) -> bool:
         """Whether this node is an effect in flight, or part of one."""
-        return any(scope.is_effect for scope in self.lineage())
+        return any(scope.is_effect for scope in self.with_ancestors())
 
     def enclosing_effect(self) -> bytes:
         """Return the id of the effect whose function makes this call, or b""."""
@@ -154,7 +154,7 @@ class Scope:
                 return outer.effect_id
         return b""
 
-    def lineage(self) -> tuple[Scope, ...]:
+    def with_ancestors(self) -> tuple[Scope, ...]:
         """Return this scope and then its ancestors."""
         return self, *self.ancestors
 

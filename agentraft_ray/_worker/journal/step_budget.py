@@ -92,7 +92,7 @@ class StepBudget:
             await self._execution.request(RequestBudget())
 
     async def check(self, quote: Quote | None = None) -> bool:
-        """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
+        """Fail the run if a budget is exhausted, or else return whether `quote` is reserved."""
         decision = (await self._execution.request(RequestBudget(quote))).decision
         if isinstance(decision, tuple):
             await self.fail(decision)

@@ -87,7 +87,7 @@ class StepMeter:
         self.open.add(permit)
         return permit
 
-    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+    def note_replay(self, request: ModelRequest, response: ModelResponse) -> None:
         """Note a free response, which step code may report again or fail to continue."""
         del self.paused[-1:]
         _Permit(self, Exchange(request)).replay(response)
@@ -96,7 +96,7 @@ class StepMeter:
         """Remember an error that the hook raises in the calling task or thread."""
         self._raised.append((_caller(), error))
 
-    def hidden(self, *, is_own: bool = False) -> Exception | None:
+    def find_hidden_error(self, *, is_own: bool = False) -> Exception | None:
         """Return the first such error that a library has caught, in any caller unless `is_own`."""
         for caller, error in list(self._raised):
             if is_hidden(error) and (not is_own or caller is _caller()):
@@ -140,7 +140,7 @@ class StepMeter:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
         for permit in list(self.open):
             permit.exchange.give_up()
-        return self.hidden() or self.rejection or next(iter(self.paused), None)
+        return self.find_hidden_error() or self.rejection or next(iter(self.paused), None)
 
 
 def _caller() -> object:
@@ -222,7 +222,7 @@ class _Permit:
     def sending(self) -> AbstractContextManager[None]:
         return self._limited.active()
 
-    def streaming(self) -> None:
+    def note_streaming(self) -> None:
         if self._limited.limits or self._quote:
             self._on_host(self._watch)
 

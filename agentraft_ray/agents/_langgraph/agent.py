@@ -22,7 +22,7 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 
 from agentraft_ray._prompts.inputs import Prompt, prompt_parts
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
@@ -132,13 +132,13 @@ def langgraph(
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
         run.note_names(tools)
-        values = await awaited(configurable(ctx)) if callable(configurable) else configurable
+        values = await maybe_await(configurable(ctx)) if callable(configurable) else configurable
         with run.checking():
             _check_configurable(values)
         config: RunnableConfig = {"configurable": {**(values or {}), "thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
-        request = _initial_state(await run.prepared(await awaited(prompt(ctx))), messages)
+        request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
         # A graph around this run must not become the parent of this graph.
         with assigned(var_child_runnable_config, None):

@@ -22,7 +22,7 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from agentraft_ray._util.blocking import awaited, run_blocking
+from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
@@ -241,7 +241,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         containers = Containers(state if is_state else None, invocation.channels)
 
         async def work() -> Any:
-            return await with_interrupts(run, config, lambda config: awaited(node(config)))
+            return await with_interrupts(run, config, lambda config: maybe_await(node(config)))
 
         stateful = set(run.options.stateful or ())
         tools = getattr(inner, "tools_by_name", {})

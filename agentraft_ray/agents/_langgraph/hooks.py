@@ -16,7 +16,7 @@ from langchain_core.tools import BaseTool
 from langchain_core.tools import base as tool_module
 from langgraph.pregel import Pregel
 
-from agentraft_ray._providers.hooks.exchange import inherited
+from agentraft_ray._providers.hooks.exchange import get_inherited
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray.agents._langgraph.graphs import start_graph
@@ -59,7 +59,7 @@ def install_hooks() -> None:
         if (run := _current_run()) is not None and not _blocks_a_loop():
             invoke = functools.partial(_call, run_sync, self, args)
             return run_blocking(run_tool(run, self, invoke, tool_input, options))
-        outer = inherited(current_agent)
+        outer = get_inherited(current_agent)
         if isinstance(outer, GraphRun) and self.name in outer.options.named_effects:
             outer.reject(
                 f"The effect {self.name!r} must be awaited in async code, got a blocking call or "

@@ -21,7 +21,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, is_invalid_resume
 from langgraph.types import Interrupt
 
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.journal.answers import HumanAnswer
@@ -129,7 +129,7 @@ async def ask(
     form: AnswerForm | None = None,
 ) -> Any:
     """Return a human's answer to a question."""
-    return await awaited(run.journal.question(scope, text, options, form))
+    return await maybe_await(run.journal.question(scope, text, options, form))
 
 
 def _with_answers(
@@ -184,7 +184,7 @@ async def _answer(run: GraphRun, scope: Scope, request: _Request) -> Any:
     if not request.actions:
         if request.schema is not None:
             return await ask(run, scope, request.text, form=_SchemaForm(request.schema))
-        return _untyped(await ask(run, scope, request.text))
+        return _parse_untyped(await ask(run, scope, request.text))
     pending = [_decide(run, scope.child(b"action"), *action) for action in request.actions]
     decisions = (
         await asyncio.gather(*pending)
@@ -222,7 +222,7 @@ async def _decide(
     return {"type": "reject"}
 
 
-def _untyped(answer: HumanAnswer) -> Any:
+def _parse_untyped(answer: HumanAnswer) -> Any:
     """Parse an answer that has no schema. Numbers stay text, because they may be identifiers."""
     if answer.strip().lower() in ("true", "false"):
         return _BOOLEANS[answer.strip().lower()]
@@ -247,7 +247,7 @@ class _SchemaForm(AnswerForm):
         from jsonschema import Draft202012Validator  # noqa: PLC0415 - slow to import
         from referencing import Registry  # noqa: PLC0415
 
-        self.schema = self.displayed(schema)
+        self.schema = self.format_schema(schema)
         # An empty registry fetches no references.
         self._validator = Draft202012Validator(schema, registry=Registry())
 

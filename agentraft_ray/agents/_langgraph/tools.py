@@ -17,7 +17,7 @@ from langgraph.types import Command
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
@@ -57,7 +57,7 @@ async def run_tool(
     async def work(config: RunnableConfig) -> Any:
         errors: list[Exception] = []
         with invalid_answers_escaping(), assigned(handled_errors, errors):
-            result = await awaited(invoke(tool_input, **{**options, "config": config}))
+            result = await maybe_await(invoke(tool_input, **{**options, "config": config}))
         if not isinstance(result, ToolMessage):
             return result
         if result.status == "error":
@@ -68,7 +68,7 @@ async def run_tool(
         is_text = isinstance(result.content, str) and result.artifact is None
         return result.content if is_text and result == plain else result
 
-    async def answered() -> Any:
+    async def run_with_answers() -> Any:
         config = options.get("config") or ensure_config()
         result = await with_interrupts(
             run, config, lambda config: run.perform(call, lambda: work(config))
@@ -81,7 +81,7 @@ async def run_tool(
 
     try:
         # `ToolNode` needs the fields of a `ValidationError`, which a replay cannot restore.
-        result = await run.record(call, answered, (GraphBubbleUp, ValidationError))
+        result = await run.record(call, run_with_answers, (GraphBubbleUp, ValidationError))
     except Unrecordable as unrecordable:
         return unrecordable.args[0]
     except ToolFailed as error:

@@ -124,13 +124,16 @@ def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
     if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
         return [with_ids(part, channels, new_id) for part in update]
     if _ROOT in channels:
-        return _identified(update, channels[_ROOT], new_id)
+        return _assign_message_ids(update, channels[_ROOT], new_id)
     if isinstance(update, (list, tuple)) and all(
         isinstance(pair, tuple) and len(pair) == 2 for pair in update
     ):
-        return [(key, _identified(value, channels.get(key), new_id)) for key, value in update]
+        return [
+            (key, _assign_message_ids(value, channels.get(key), new_id)) for key, value in update
+        ]
     fields = {
-        key: _identified(value, channels.get(key), new_id) for key, value in _fields(update).items()
+        key: _assign_message_ids(value, channels.get(key), new_id)
+        for key, value in _fields(update).items()
     }
     if isinstance(update, dict):
         return fields
@@ -166,19 +169,21 @@ def _merges_messages(channel: Any) -> bool:
     return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
 
 
-def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId) -> Any:
+def _assign_message_ids(
+    value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId
+) -> Any:
     """Return a value written to a state channel, with its message ids assigned by `new_id`.
 
     Message objects for a channel with a custom reducer get ids too, because that reducer may call
     `add_messages`.
     """
     if isinstance(value, Overwrite):
-        return Overwrite(_identified(value.value, channel, new_id))
+        return Overwrite(_assign_message_ids(value.value, channel, new_id))
     merges = _merges_messages(channel)
     if value is None or (not merges and _reducer(channel) in (None, operator.add)):
         return value
 
-    def identified(item: Any) -> Any:
+    def assign_id(item: Any) -> Any:
         if merges and (
             isinstance(item, (str, tuple)) or (isinstance(item, dict) and "content" in item)
         ):
@@ -192,7 +197,7 @@ def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: 
             else item.model_copy(update={"id": message_id})
         )
 
-    return list(map(identified, value)) if isinstance(value, list) else identified(value)
+    return list(map(assign_id, value)) if isinstance(value, list) else assign_id(value)
 
 
 class Containers:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from agentraft_ray._util.blocking import awaited, run_blocking
+from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.call import CallSpec
@@ -29,7 +29,7 @@ async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
             "agent's async method, or use asyncio.to_thread().",
         )
     try:
-        return await awaited(journal.invoke(scope, replace(spec, fn=for_this_thread(spec.fn))))
+        return await maybe_await(journal.invoke(scope, replace(spec, fn=for_this_thread(spec.fn))))
     except (CallFailed, NonRetryableError) as failure:
         error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
     if isinstance(error, PayloadTooLarge):  # A repeat would only pay for the call again.
@@ -65,10 +65,10 @@ async def restart(journal: StepJournal, error: BaseException) -> NoReturn:
     scope = journal.scope.child(b"restart")
 
     async def suspend(bridge: Bridge) -> None:
-        with execution.opened(bridge, scope):
+        with execution.track_open_call(bridge, scope):
             await bridge.on_host(execution.wait_outside(scope, Pause()))
 
-    await awaited(journal.host.enter(suspend))
+    await maybe_await(journal.host.enter(suspend))
     raise AssertionError("internal error: the step continued after its suspension")
 
 

@@ -95,7 +95,7 @@ class Conversations:
         self._in_flight: set[Position] = set()
 
     @contextmanager
-    def entered(
+    def track_request(
         self, prompt: RecordedPrompt, scope: bytes, agent: bytes | None
     ) -> Iterator[Position]:
         """Yield the position of a request that is in flight, inside the call at path `scope`.
@@ -138,7 +138,7 @@ class Conversations:
             with self._lock:
                 self._in_flight.remove(position)
 
-    def answered(self, position: Position, data: WireData, response: ModelResponse) -> None:
+    def note_response(self, position: Position, data: WireData, response: ModelResponse) -> None:
         """Note a response, which later requests may continue."""
         position.reply = as_text((data, response.text, response.tool_calls))
         first = data[0] if isinstance(data, list) and data else data

@@ -58,7 +58,7 @@ class Matcher:
         self._last_answer = float("inf") if journal.replay.questions else -1
         journal.history.preconditions.append(self._check_suspects)
 
-    async def scope_for(self, parent: Scope, request: bytes, position: Position) -> Scope:
+    async def match_scope(self, parent: Scope, request: bytes, position: Position) -> Scope:
         """Return the scope of the recorded call that answers a request, or of a new call."""
         own = parent.child(b"sdk", request).path
         if own not in self._paths:  # After an outage, the function of `parent` runs again.

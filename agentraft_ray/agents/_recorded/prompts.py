@@ -178,10 +178,10 @@ class RecordedPrompt:
             return self.request.body
         items = list(self.items)
         for hint in reversed(hints):
-            items[hint.after - 1 : hint.after] = self._followed_by(items[hint.after - 1], hint.text)
+            items[hint.after - 1 : hint.after] = self._append_text(items[hint.after - 1], hint.text)
         return {**self.body, self._field: items}
 
-    def _followed_by(self, item: Json, text: str) -> list[Json]:
+    def _append_text(self, item: Json, text: str) -> list[Json]:
         if self.request.wire == "gemini":
             return [item, {"role": "user", "parts": [{"text": text}]}]
         if self.request.wire == "interactions":

@@ -146,7 +146,7 @@ class StepRecorder:
     ) -> WireData:
         agent = agent_of_step()
         root = None if agent is None else agent.root.path
-        with self._conversations.entered(prompt, self._journal.scope.path, root) as position:
+        with self._conversations.track_request(prompt, self._journal.scope.path, root) as position:
             return await self._converse(prompt, position, send, stream)
 
     async def _stream(self, prompt: RecordedPrompt, send: Send) -> WireData | LiveStream:
@@ -250,7 +250,7 @@ class StepRecorder:
 
         data = await self._invoke(self._journal.scope.child(b"sdk", identity), request, call)
         if not is_live and self._meter is not None:
-            self._meter.replayed(request, _interpreted(request, data))
+            self._meter.note_replay(request, _interpret_response(request, data))
         return data
 
     async def _converse(
@@ -260,7 +260,7 @@ class StepRecorder:
         execution = self._journal.execution
         identity = prompt.identity
         scope = await self._journal.host.run(
-            self._matcher.scope_for(self._journal.scope, identity, position)
+            self._matcher.match_scope(self._journal.scope, identity, position)
         )
         position.set_path(scope.path)
         live: ModelResponse | None = None
@@ -272,9 +272,9 @@ class StepRecorder:
             earlier = [] if prompt.previous_id else position.hints
             body = prompt.with_hints([*earlier, *hints])
             data = await (send(body) if stream is None else _relay(send, body, stream, scope))
-            live = _checked(request, data)
+            live = _interpret_and_check(request, data)
             return StoredCall(
-                response=_packed(data),
+                response=_pack(data),
                 previous=b"" if position.previous is None else position.previous.path,
                 keys=list(position.keys),
                 shared=sorted(position.shared),
@@ -282,37 +282,37 @@ class StepRecorder:
                 hint=(hints[0].attempt, hints[0].text) if hints else None,
             )
 
-        def shown(stored: StoredCall) -> Json:
-            response = live or _interpreted(request, _unpacked(stored))
+        def format_for_trace(stored: StoredCall) -> Json:
+            response = live or _interpret_response(request, _unpack(stored))
             calls = [
                 {"name": it.name, "arguments": by_name(it.given)} for it in response.tool_calls
             ]
             return {"content": response.text, "tool_calls": calls}
 
-        messages = _described(_new_messages(prompt, position, hints), self._ctx.task)
+        messages = _describe_messages(_new_messages(prompt, position, hints), self._ctx.task)
         agent = agent_of_step()
         trace = TraceSpec(
             "model",
             _name_of(request),
             lambda: {"messages": messages},
-            shown,
+            format_for_trace,
             agent="" if agent is None else label(agent.find_agent_name()),
-            remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
+            remote_calls=lambda: [*map(_to_traced_call, live.provider_tools if live else ())],
             conversation=position.conversation if self._is_main(prompt) else b"",
             system_id=position.system_id,
         )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
-        data = _unpacked(stored)
-        response = live or _interpreted(request, data)
+        data = _unpack(stored)
+        response = live or _interpret_response(request, data)
         is_live = live is not None
         if stored["may_replace"] and not is_live:
             await self._journal.host.run(self._matcher.note_unmatched(position))
         if stored["hint"] and (after := prompt.hint_position):
             position.hints.append(Hint(after, *stored["hint"]))
         if not is_live and self._meter is not None:
-            self._meter.replayed(request, response)
-        self._conversations.answered(position, data, response)
+            self._meter.note_replay(request, response)
+        self._conversations.note_response(position, data, response)
         execution.reply = encode_output(response.text)  # A parse error rejects this text.
         return data
 
@@ -418,7 +418,7 @@ def _problem_with(request: ModelRequest) -> str | None:
     return None
 
 
-def _interpreted(request: ModelRequest, data: WireData) -> ModelResponse:
+def _interpret_response(request: ModelRequest, data: WireData) -> ModelResponse:
     wire = request.wire or "openai_chat"
     if not isinstance(data, list):
         return interpret(wire, data)
@@ -428,9 +428,9 @@ def _interpreted(request: ModelRequest, data: WireData) -> ModelResponse:
     return stream.response()
 
 
-def _checked(request: ModelRequest, data: WireData) -> ModelResponse:
+def _interpret_and_check(request: ModelRequest, data: WireData) -> ModelResponse:
     """Interpret a response, and reject tool arguments that a framework might try to repair."""
-    response = _interpreted(request, data)
+    response = _interpret_response(request, data)
     if response.unreadable_call is not None and not is_incomplete_allowed.get():
         raise OutputRejected(
             str(response.problem(request.model)), hint=response.hint or "", output=response.text
@@ -438,20 +438,24 @@ def _checked(request: ModelRequest, data: WireData) -> ModelResponse:
     return response
 
 
-def _packed(data: WireData) -> Json | bytes:
+def _pack(data: WireData) -> Json | bytes:
     # Events repeat their text, so an evaluation must not find and change only one of the copies.
-    return encode_output(list(map(_trimmed, data))) if isinstance(data, list) else _trimmed(data)
+    return (
+        encode_output(list(map(_strip_repeated_request, data)))
+        if isinstance(data, list)
+        else _strip_repeated_request(data)
+    )
 
 
-def _unpacked(stored: StoredCall) -> WireData:
+def _unpack(stored: StoredCall) -> WireData:
     packed = stored["response"]
     return list(decode_output(packed)) if isinstance(packed, bytes) else packed
 
 
-def _trimmed(data: Json) -> Json:
+def _strip_repeated_request(data: Json) -> Json:
     """Remove the parts of a request that the Responses API repeats. Tools can contain headers."""
     if isinstance(data.get("response"), Mapping):
-        return {**data, "response": _trimmed(data["response"])}
+        return {**data, "response": _strip_repeated_request(data["response"])}
     return {**data, "instructions": None, "tools": []} if data.get("object") == "response" else data
 
 
@@ -466,7 +470,7 @@ def _new_messages(prompt: RecordedPrompt, position: Position, hints: list[Hint])
     return [*messages, *(("user", hint.text) for hint in hints)]
 
 
-def _described(messages: list[Message], task: Task) -> list[dict[str, str]]:
+def _describe_messages(messages: list[Message], task: Task) -> list[dict[str, str]]:
     """Return messages as the trace shows them. A model may have written a child run's goal."""
 
     def origin_of(text: str) -> str:
@@ -481,7 +485,7 @@ def _described(messages: list[Message], task: Task) -> list[dict[str, str]]:
     ]
 
 
-def _traced(tool: ProviderTool) -> TracedCall:
+def _to_traced_call(tool: ProviderTool) -> TracedCall:
     return TracedCall(
         kind="tool",
         name=tool.name,

@@ -75,7 +75,7 @@ class Buyer:
         if not any(isinstance(part, File) for part in prompt.parts):
             return text_of(prompt.parts)
         loader = loop_connections().files[self._config.traits_key]
-        async with loader.loaded(self._config, prompt.parts) as content:
+        async with loader.open_content(self._config, prompt.parts) as content:
             return content
 
     async def buy(self, order: Order, prompt: PromptRequest, body: bytes) -> bool:

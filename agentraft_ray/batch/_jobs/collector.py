@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from agentraft_ray._providers import Completion, ProviderConfig, StopReason
-from agentraft_ray._providers.estimates import tokens_in
+from agentraft_ray._providers.estimates import estimate_tokens
 from agentraft_ray._providers.jobs import (
     JobApi,
     JobClients,
@@ -62,7 +62,7 @@ def booked_reply(
     usage = reply.usage
     if not usage.input_tokens + usage.output_tokens:
         warn_unpriced(config.model, has_tokens=False)
-        return text, Cost(max(1, tokens_in(reply.answer_text)), None)
+        return text, Cost(max(1, estimate_tokens(reply.answer_text)), None)
     cost = select_pricing(config, prices, in_job=in_job).price(usage)
     if cost.usd is None:
         warn_unpriced(config.model, has_tokens=True)

@@ -55,7 +55,7 @@ from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
 from agentraft_ray.checkpoint._log.lineage import note_leaving, require_task
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._pending_decisions import PendingDecisions
 from agentraft_ray.errors import (
     ArchiveFileMissing,
     InvalidConfig,
@@ -594,7 +594,7 @@ class Planner:
             return False
         run_id = self._table.run_id(entry)
         # A decision moves from the held decisions to an inbox, so read them in this order.
-        held = await HeldDecisions(self._logs).read()
+        held = await PendingDecisions(self._logs).read()
         if any(one.run_id.startswith(self._table.run_id(entry, 0)) for one in held.values()):
             return True
         try:

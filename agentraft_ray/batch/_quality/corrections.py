@@ -106,7 +106,7 @@ async def _decisions_of_label(
     step = state.plan.index_of(label.name)
     label = replace(label, step=state.plan.size - 1 if step is None else step)
     entered = value and replace(
-        label, kind="accept", output=state.payload_of(value), edited_by=label.by
+        label, kind="accept", output=state.create_payload(value), edited_by=label.by
     )
     result = correctable(state)
     if label.kind == "accept" and not _may_confirm(state, label):

@@ -65,10 +65,10 @@ async def _shipped(logs: RunLogs, run_id: str, definition_id: bytes) -> dict[int
         elif isinstance(record, OutputProposed | StepCommitted) and record.certificate:
             is_held = record.certificate.approval not in ("", APPROVAL_NOT_NEEDED)
             found.setdefault(record.certificate.step, record.certificate.passed and not is_held)
-        elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
+        elif isinstance(record, AttemptFailed) and state.is_exhausted(record.step):
             found.setdefault(record.step, False)
         elif isinstance(record, AttemptRejected) and (
-            record.goes_back or state.exhausted(record.certificate.step)
+            record.goes_back or state.is_exhausted(record.certificate.step)
         ):
             found.setdefault(record.certificate.step, False)
     return found if is_current else {}

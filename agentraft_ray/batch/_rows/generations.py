@@ -281,7 +281,7 @@ class Generations:
                 while True:
                     epoch = (await client.logs.meta(run_id)).token.epoch
                     await client.cancel(run_id, by=by, command_id=f"batch-{epoch}")
-                    await self.coordinator.connection.changed(run_id)
+                    await self.coordinator.connection.notify_changed(run_id)
                     if await client.has_ended(run_id):
                         return
                     await asyncio.sleep(_POLL_S)

@@ -17,7 +17,7 @@ async def update_inbox(logs: RunLogs, run_id: str) -> None:
     """List exactly those waits of a run and its descendants that a reviewer can decide."""
     with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
         run = await RunDecisions.read(logs, run_id)
-        shown = {wait.entry(run.state) for wait in run.undecided()}
+        shown = {wait.entry(run.state) for wait in run.undecided_waits()}
         hidden = set(wait_entries(run.state)) - shown
         await logs.store.relist_waits(index_entries(logs.cipher, run_id, shown))
         await logs.store.unlist_waits(index_entries(logs.cipher, run_id, hidden, all_keys=True))

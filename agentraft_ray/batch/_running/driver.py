@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._engine.window import RunWait, undecided
+from agentraft_ray._engine.window import RunWait, find_undecided_runs
 from agentraft_ray._protocol.records import TaskRecord, Wait, Watch, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
@@ -309,7 +309,7 @@ class BatchDriver:
     async def _poll_released(self, count: int) -> None:
         """Check the next released rows in rotation, because not every decision sends a notice."""
         if run_ids := list(itertools.islice(self._released, count)):
-            waiting = await undecided(self._client.store, run_ids)
+            waiting = await find_undecided_runs(self._client.store, run_ids)
             for run_id in filter(self._released.__contains__, run_ids):
                 position = self._released.pop(run_id)
                 if run_id in waiting:
@@ -373,7 +373,10 @@ class BatchDriver:
             if row.status == "waiting" and (row.needs_decision or not is_first)
         }
         skipped = (
-            {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))}
+            {
+                idle[run_id].position
+                for run_id in await find_undecided_runs(self._client.store, list(idle))
+            }
             if idle
             else set()
         )
@@ -637,7 +640,7 @@ class BatchDriver:
                 if (
                     wait is not None
                     and is_stuck
-                    and run_id in await undecided(self._client.store, [run_id])
+                    and run_id in await find_undecided_runs(self._client.store, [run_id])
                 ):
                     await _cancel(running)
                     is_blocked = wait.resume_at is None and not waits_only_for_humans(wait.waits)
@@ -652,7 +655,7 @@ class BatchDriver:
                 if stop is not None:
                     # A row that waits for a human leaves memory, and returns after a decision.
                     work.has_command = False
-                    if run_id in await undecided(self._client.store, [run_id]):
+                    if run_id in await find_undecided_runs(self._client.store, [run_id]):
                         stop()
                 # Poll a waiting run, because this process is not notified if another process
                 # resumes it and it waits again.

@@ -32,7 +32,7 @@ from agentraft_ray.checkpoint._archive.parquet import (
     FinishedRun,
     LogGroup,
     encode,
-    revised,
+    revise_file,
     row_groups,
     schema,
 )
@@ -171,17 +171,17 @@ def encode_page(
     if earlier is None:
         data = encode(groups)
     else:
-        data = revised(earlier.data, removed, groups) if removed or groups else earlier.data
+        data = revise_file(earlier.data, removed, groups) if removed or groups else earlier.data
         listed += [row for row in earlier.index.rows if row.run_id not in removed]
     listed.sort(key=lambda row: (row.finished_us, row.run_id))
     return PageContent(data, FileIndex(len(data), listed, batch, first + len(groups)), rows)
 
 
-def _packed(value: object) -> bytes:
+def _pack(value: object) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(value), 1)
 
 
-def _unpacked(data: bytes, kind: type[T]) -> T:
+def _unpack(data: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(zlib.decompress(data), type=kind)
     except (zlib.error, msgspec.DecodeError) as error:
@@ -238,10 +238,10 @@ class ArchiveFiles:
 
         Names are unique, so an existing file comes from an earlier try of the same request.
         """
-        self.location.create(self._index_path(name), _packed(index))
+        self.location.create(self._index_path(name), _pack(index))
         try:
             if rows is not None:
-                self.location.create(self._rows_path(name), _packed(rows))
+                self.location.create(self._rows_path(name), _pack(rows))
             self.location.create(self._path(name), data)
         except OSError as error:
             # After other errors the file may still appear.
@@ -258,11 +258,11 @@ class ArchiveFiles:
 
     def index(self, name: str) -> FileIndex:
         """Return the index of a file."""
-        return _unpacked(self.location.read(self._index_path(name)), FileIndex)
+        return _unpack(self.location.read(self._index_path(name)), FileIndex)
 
     def rows(self, name: str) -> dict[int, PageRow]:
         """Return the rows of a page's file, by position."""
-        return _unpacked(self.location.read(self._rows_path(name)), dict[int, PageRow])
+        return _unpack(self.location.read(self._rows_path(name)), dict[int, PageRow])
 
     def page(self, name: str) -> PageContent:
         """Return the whole file of a page."""
@@ -297,7 +297,7 @@ class ArchiveFiles:
 
     def mark(self, name: str) -> None:
         """Mark a file as superseded."""
-        self.location.create(self._marker_path(name), _packed(None))
+        self.location.create(self._marker_path(name), _pack(None))
 
     def unmark(self, name: str) -> None:
         """Remove the marker of a file, if it has one."""
@@ -317,10 +317,10 @@ class ArchiveFiles:
             blank = partial(replace, head=b"", label=b"", last=b"", **changes)
             rows = [blank(row) if row.run_id in run_ids else row for row in index.rows]
             erased = replace(index, file_bytes=file_bytes, rows=rows)
-            self.location.write(self._index_path(name), _packed(erased))
+            self.location.write(self._index_path(name), _pack(erased))
 
         try:
-            data = revised(self.location.read(self._path(name)), run_ids)
+            data = revise_file(self.location.read(self._path(name)), run_ids)
         except FileNotFoundError:
             write_index(index.file_bytes)
             raise
@@ -336,7 +336,7 @@ class ArchiveFiles:
             if row.entry and (keys is None or row.key in keys)
         }
         if blanks:
-            self.location.write(self._rows_path(name), _packed(rows | blanks))
+            self.location.write(self._rows_path(name), _pack(rows | blanks))
 
     def delete_staged(self) -> None:
         """Delete the temporary files of interrupted writes."""

@@ -11,7 +11,11 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import CallRecorded, HumanDecision, RunAdmitted, RunReopened
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint._log.inherited_decisions import discarded, heirs, lineage_decisions
+from agentraft_ray.checkpoint._log.inherited_decisions import (
+    heirs,
+    lineage_decisions,
+    mark_discarded,
+)
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
 
@@ -29,7 +33,7 @@ async def decisions_for_child(
     the answers that the parent keeps for its children. `own` has the decisions that the child
     inherits as a fork.
     """
-    others = await _decisions_in(logs, [run for run in replaced if run != parent], plan)
+    others = await _read_decisions(logs, [run for run in replaced if run != parent], plan)
     known = {item.id for item in own}
     found = own + tuple(item for item in others if item.id not in known)
     if parent in replaced:
@@ -48,7 +52,10 @@ async def decisions_for_child(
         for record, _ in await logs.records(ancestor.run):
             if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
                 later = [item for item in found if item.at > record.at]
-                found = (*discarded((item for item in found if item.at <= record.at), ()), *later)
+                found = (
+                    *mark_discarded((item for item in found if item.at <= record.at), ()),
+                    *later,
+                )
     return found
 
 
@@ -61,12 +68,12 @@ async def decisions_of_children(
         record = await logs.record(parent.run_id, child.position)
         assert isinstance(record, CallRecorded)
         steps = heirs(parent.plan, record.step, plan, plan.size - 1)
-        for decision in await _decisions_in(logs, [record.name], plan):
+        for decision in await _read_decisions(logs, [record.name], plan):
             found += [replace(decision, step=step) for step in steps]
     return tuple(dict.fromkeys(found))
 
 
-async def _decisions_in(
+async def _read_decisions(
     logs: RunLogs, run_ids: Iterable[str], plan: Plan
 ) -> tuple[HumanDecision, ...]:
     """Return the newest copy of each decision. Without its inputs, it makes any output wait."""

@@ -13,13 +13,13 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.command_types import Edit
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._values.codec import Kept, decode_output, output_as_json
 from agentraft_ray._values.comparison import file_locations
 from agentraft_ray._values.content import fields_of, leaves
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray.checkpoint._log.sanitize import described, plain_text
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log, plain_text
 from agentraft_ray.errors import OutputMismatch
 
 _MAX_PROBLEM_CHARS = 2_000
@@ -89,8 +89,8 @@ def typed_edit(command: Edit, declared: OutputType, max_bytes: int) -> Edit:
     except OutputMismatch as error:
         problem = str(error)
     except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
-        problem = described(error)
-    return replace(command, problem=abbreviated(plain_text(problem), _MAX_PROBLEM_CHARS))
+        problem = describe_for_log(error)
+    return replace(command, problem=abbreviate(plain_text(problem), _MAX_PROBLEM_CHARS))
 
 
 def _not_finite(output: object) -> set[str]:

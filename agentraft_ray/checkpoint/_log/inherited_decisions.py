@@ -19,7 +19,7 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import HumanDecision, Payload
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.commands import untyped_event
-from agentraft_ray.checkpoint._log.lineage import forks_of
+from agentraft_ray.checkpoint._log.lineage import list_forks
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
@@ -44,7 +44,7 @@ async def lineage_decisions(
 ) -> tuple[HumanDecision, ...]:
     """Return the decisions of a run and its lineage, for the steps of `plan`. See `heirs`."""
     root = origin.keys_of or origin.run_id
-    forks = await forks_of(logs, root, 0.0 if origin.keys_of else origin.admitted_at)
+    forks = await list_forks(logs, root, 0.0 if origin.keys_of else origin.admitted_at)
     states = [origin]
     for run_id in reversed([root, *forks]):
         # The store keeps all runs of a lineage while one lives. A fork may not exist yet.
@@ -103,7 +103,7 @@ def heirs(old: Plan, step: int, new: Plan, at: int) -> list[int]:
     return added or [next((index for index in dependents if index is not None), at)]
 
 
-def discarded(
+def mark_discarded(
     decisions: Iterable[HumanDecision], kept_steps: Container[int]
 ) -> tuple[HumanDecision, ...]:
     """Mark decisions as discarded, so that no later run copies them from an earlier log again.

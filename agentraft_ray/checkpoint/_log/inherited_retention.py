@@ -27,7 +27,7 @@ class InheritedRetention:
         found = {}
         for run_id, source in sources.items():
             if source in known:
-                found[run_id] = known[source].retention.held_by(source)
+                found[run_id] = known[source].retention.with_holder(source)
             elif is_batch_run(run_id):
                 found[run_id] = await self._of_row(run_id.partition(".")[0])
             else:
@@ -45,5 +45,8 @@ class InheritedRetention:
             retention = Retention.decode(data) if data else self._store.retention
             if len(self._batches) >= _MAX_CACHED:
                 self._batches.clear()
-            cached = self._batches[batch] = time.monotonic() + _CACHE_S, retention.held_by(OWN_ROW)
+            cached = self._batches[batch] = (
+                time.monotonic() + _CACHE_S,
+                retention.with_holder(OWN_ROW),
+            )
         return cached[1]

@@ -117,10 +117,10 @@ class Owner:
         # Awaiting a finished task would not yield.
         if self._renewal is None or self._renewal.done():
             self._renewal = asyncio.create_task(self._renew(), name=f"lease of {self.id}")
-            self._renewal.add_done_callback(self._renewed)
+            self._renewal.add_done_callback(self._on_renewal_done)
         return self._renewal
 
-    def _renewed(self, renewal: asyncio.Task[None]) -> None:
+    def _on_renewal_done(self, renewal: asyncio.Task[None]) -> None:
         if self._renewal is renewal:
             self._renewal = None
         if renewal.cancelled():

@@ -128,7 +128,7 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     raise table.contention()
 
 
-async def forks_of(logs: RunLogs, root: str, admitted_at: float) -> list[str]:
+async def list_forks(logs: RunLogs, root: str, admitted_at: float) -> list[str]:
     """Return the forks in the lineage of a run. `admitted_at` is 0 if it is unknown."""
     return list((await _Table(logs, root, "", admitted_at).read()).origins)
 
@@ -201,7 +201,7 @@ async def _is_withdrawn(logs: RunLogs, root: str, lineage: _Lineage) -> bool:
     return lineage.has_left and await BatchFields(logs, name).is_withdrawn(key)
 
 
-async def _table_of(logs: RunLogs, run_id: str) -> _Table:
+async def _find_table(logs: RunLogs, run_id: str) -> _Table:
     """Return the table of a run's lineage. A run that does not exist yet starts its own."""
     with contextlib.suppress(RunNotFound, RunExpired):
         first = await logs.first_record(run_id)
@@ -211,19 +211,19 @@ async def _table_of(logs: RunLogs, run_id: str) -> _Table:
 
 async def is_superseded(logs: RunLogs, run_id: str) -> bool:
     """Return True if a fork has replaced a run."""
-    lineage = await (await _table_of(logs, run_id)).read()
+    lineage = await (await _find_table(logs, run_id)).read()
     return bool(lineage.origins) and await _active_run(logs, lineage) != run_id
 
 
 async def is_stopped(logs: RunLogs, child: str, keys_of: str | None = None) -> bool:
     """Return True if `forbid_effects` holds for a child run. Its `keys_of` saves one read."""
-    table = await _table_of(logs, child) if keys_of is None else _Table(logs, child, keys_of, 0.0)
+    table = await _find_table(logs, child) if keys_of is None else _Table(logs, child, keys_of, 0.0)
     return child in (await table.read()).stopped
 
 
 async def forbid_effects(logs: RunLogs, child: str, parent: str, position: int) -> None:
     """Keep a child run and its descendants from starting effects. See `stop_children`."""
-    table = await _table_of(logs, child)
+    table = await _find_table(logs, child)
     await watch_lineage(logs.store, table.root)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
@@ -236,7 +236,7 @@ async def forbid_effects(logs: RunLogs, child: str, parent: str, position: int) 
 
 async def allow_effects(logs: RunLogs, child: str, parent: str, position: int) -> None:
     """End `forbid_effects`, unless the parent's request at `position` has preceded it."""
-    table = await _table_of(logs, child)
+    table = await _find_table(logs, child)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
         stop = lineage.stopped.pop(child, None)
@@ -393,11 +393,11 @@ async def _missing_effects(
         ]
         for record in await CallReader(logs.store, logs.cipher, log.state.run_id).records(new):
             seen.add(_event(record))
-            missing.append(inherited(record, log.state.plan, own.state.plan, 0))
+            missing.append(inherit_record(record, log.state.plan, own.state.plan, 0))
     return tuple(missing)
 
 
-def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
+def inherit_record(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
     """Return a copy of the record of an effect or child run for a run that has another plan.
 
     If `plan` lacks the record's step, the copy is stored under step `at`.

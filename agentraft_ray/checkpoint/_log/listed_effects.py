@@ -7,7 +7,7 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from agentraft_ray._protocol.effect_answers import call_content
-from agentraft_ray._protocol.records import EffectRef, ListedCall, ListedEffect, abbreviated
+from agentraft_ray._protocol.records import EffectRef, ListedCall, ListedEffect, abbreviate
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.readable import readable
@@ -18,10 +18,10 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 __all__ = [
     "abandoned_effects",
     "dropped_effects",
-    "listed",
     "outermost",
     "read_listed",
     "shown_arguments",
+    "to_listed_effect",
 ]
 
 _MAX_VALUE_CHARS = 2_000
@@ -30,7 +30,7 @@ _MAX_VALUE_CHARS = 2_000
 def shown_arguments(arguments: Mapping[str, Any]) -> dict[str, str]:
     """Return the arguments of a call as a reviewer reads them."""
     return {
-        name: abbreviated(readable(value), _MAX_VALUE_CHARS) for name, value in arguments.items()
+        name: abbreviate(readable(value), _MAX_VALUE_CHARS) for name, value in arguments.items()
     }
 
 
@@ -54,7 +54,7 @@ def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
     return list({it.ref.id: it for it in effects if it.stands and it.ref.id not in parts}.values())
 
 
-def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> ListedEffect:
+def to_listed_effect(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> ListedEffect:
     """Return an effect as a question lists it. `others` includes the effects inside it."""
     action = effect.action
     result = "" if action.result is None else readable(action.result)
@@ -63,7 +63,7 @@ def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> Liste
         ref=effect.ref,
         kind="child" if action.kind == "child_run" else "effect",
         call=ListedCall(action.name, shown_arguments(action.arguments), content=content),
-        result=abbreviated(result, _MAX_VALUE_CHARS),
+        result=abbreviate(result, _MAX_VALUE_CHARS),
         is_unknown=action.status == "unknown",
         inner=tuple(part.ref for part in _parts(effect, others)),
     )
@@ -72,13 +72,15 @@ def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> Liste
 async def read_listed(
     logs: RunLogs, state: RunState, ids: Collection[bytes] | None = None
 ) -> tuple[ListedEffect, ...]:
-    """Return a run's effects that stand. See `CallReader.started` for `ids`."""
-    effects = await CallReader(logs.store, logs.cipher, state.run_id).started(state, ids)
+    """Return a run's effects that stand. See `CallReader.read_effects` for `ids`."""
+    effects = await CallReader(logs.store, logs.cipher, state.run_id).read_effects(state, ids)
     nested = [it for it in effects if it.within]
-    return tuple(listed(effect, nested) for effect in outermost(effects))
+    return tuple(to_listed_effect(effect, nested) for effect in outermost(effects))
 
 
-async def _received(logs: RunLogs, state: RunState, ignored: Container[bytes] = ()) -> set[str]:
+async def _find_received_effects(
+    logs: RunLogs, state: RunState, ignored: Container[bytes] = ()
+) -> set[str]:
     """Return the effects that "same" has given to the present work of a run or its descendants.
 
     `ignored` has the ids of the run's calls and children that do not count.
@@ -95,7 +97,7 @@ async def _received(logs: RunLogs, state: RunState, ignored: Container[bytes] = 
             found |= effects
         else:  # The child may have run again without that call.
             with contextlib.suppress(RunNotFound, RunExpired):
-                found |= await _received(logs, await logs.fold(child.run_id))
+                found |= await _find_received_effects(logs, await logs.fold(child.run_id))
     return found
 
 
@@ -107,12 +109,12 @@ async def abandoned_effects(
     `dropped` has the ids of the children that their step no longer requests.
     """
     state = await logs.fold(run_id)
-    unused = {ref.id for ref in passed_on} - await _received(logs, state, dropped)
+    unused = {ref.id for ref in passed_on} - await _find_received_effects(logs, state, dropped)
     owners = {ref.via[0] for ref in passed_on if ref.id in unused}
     return [
         effect
-        for effect in await CallReader(logs.store, logs.cipher, run_id).started(state, owners)
-        if effect.ref.id in unused and (effect.ref.via[0] in dropped or not effect.is_held)
+        for effect in await CallReader(logs.store, logs.cipher, run_id).read_effects(state, owners)
+        if effect.ref.id in unused and (effect.ref.via[0] in dropped or not effect.has_holder)
     ]
 
 
@@ -144,12 +146,16 @@ async def dropped_effects(
             state = await logs.fold(parent)
             reader = CallReader(logs.store, logs.cipher, parent)
             released = state.released_effects()
-            taken |= await _received(logs, state, released | set(map(child_record_id, own)))
-            effects = await reader.started(state, released)
+            taken |= await _find_received_effects(
+                logs, state, released | set(map(child_record_id, own))
+            )
+            effects = await reader.read_effects(state, released)
             # A child that runs again may leave an effect to a sibling, as in a shifted list.
             forked = {key for key, child in state.started_children.items() if child.generation}
             effects += [
-                it for it in await reader.started(state, forked - released) if not it.is_held
+                it
+                for it in await reader.read_effects(state, forked - released)
+                if not it.has_holder
             ]
             distant = _of_other_steps(state, run_id, effects)
             found += [

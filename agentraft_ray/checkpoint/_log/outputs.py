@@ -206,7 +206,7 @@ class RunOutputs:
         """Decode an output of a step with the step's declared type."""
         return decode_output(data, self.type_of(step))
 
-    def judged(self, step: int, data: bytes) -> Any:
+    def decode_for_verifier(self, step: int, data: bytes) -> Any:
         """Decode an output for its verifier, or raise OutputMismatch if it has the wrong type."""
         return self.type_of(step).decode(data, is_new=True)
 
@@ -229,7 +229,7 @@ class RunOutputs:
     def record_at(self, position: int) -> Any:
         """Read the record at a log position from the store, blocking the caller."""
         found = self._store.read_blocking(self.state.run_id, position, 1)
-        return self._opened(position, found[0] if found else None)
+        return self._decode_stored(position, found[0] if found else None)
 
     def payload_data(self, payload: Payload, position: int = -1) -> bytes:
         """Return the bytes of a payload. This blocks if they are stored as a blob."""
@@ -243,7 +243,7 @@ class RunOutputs:
 
     # --- non-blocking access, for the event loop ---
 
-    def kept(self, step: int) -> bytes | None:
+    def get_cached(self, step: int) -> bytes | None:
         """Return the encoded output of a committed step if it is cached, otherwise None."""
         kept = self._cache.get(step)
         return kept[1] if kept is not None and kept[0] == self.state.position(step) else None
@@ -252,7 +252,7 @@ class RunOutputs:
         """Return the encoded outputs of steps if all are cached, otherwise an empty dict."""
         found = {}
         for step in steps:
-            data = self.kept(step)
+            data = self.get_cached(step)
             if data is None:
                 return {}
             found[step] = data
@@ -274,7 +274,7 @@ class RunOutputs:
     async def fetch_record(self, position: int) -> Any:
         """Read the record at a log position from the store."""
         stored = await self._store.read(self.state.run_id, position, 1)
-        return self._opened(position, stored[0] if stored else None)
+        return self._decode_stored(position, stored[0] if stored else None)
 
     async def fetch_payload(self, payload: Payload, position: int = -1) -> bytes:
         """Return the bytes of a payload, reading its blob if necessary."""
@@ -303,7 +303,7 @@ class RunOutputs:
         """The reader of the run's calls."""
         return CallReader(self._store, self._cipher, self.state.run_id)
 
-    def _opened(self, position: int, stored: bytes | None) -> Any:
+    def _decode_stored(self, position: int, stored: bytes | None) -> Any:
         if stored is None:
             raise self._missing(position)
         return decode_record(self._cipher.decrypt(self.state.run_id, position, stored))
@@ -467,7 +467,7 @@ class History(Sequence[tuple[str, Any]]):
         far = [step for step in self._steps() if step not in self._near]
         return len(self._outputs.cached_outputs(far)) < len(far)
 
-    def named(self, names: Sequence[str]) -> dict[str, Any]:
+    def load_by_name(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the outputs of the ancestors with these names, without loading the others."""
         steps = map(self._outputs.plan.index_of, names)
         return dict(

@@ -10,13 +10,18 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.commands import take_command
 from agentraft_ray._protocol.decisions import describe_objection
-from agentraft_ray._protocol.effect_answers import as_decision, selected, selection_problem, undoing
+from agentraft_ray._protocol.effect_answers import (
+    as_decision,
+    select_effects,
+    selection_problem,
+    undoing,
+)
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Amend
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     RunReopened,
-    abbreviated,
+    abbreviate,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, reject_copy
@@ -26,8 +31,8 @@ from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS, budget_spec
 from agentraft_ray.checkpoint._log.inherited_decisions import (
     Discard,
     checked_discard,
-    discarded,
     lineage_decisions,
+    mark_discarded,
 )
 from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
@@ -88,7 +93,7 @@ async def reopen(
         _check_is_retryable(state)
         decisions = await lineage_decisions(logs, state, state.plan, state.plan.size - 1)
         if "decisions" in discards:
-            decisions = discarded(
+            decisions = mark_discarded(
                 decisions, set(filter(state.is_committed, range(state.plan.size)))
             )
         steps = tuple(sorted(state.ready)) if discards else state.steps_to_restart()
@@ -187,7 +192,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     given = [effects] if isinstance(effects, str) else list(effects)
     listed = await read_listed(logs, state)
     if known:
-        started = await CallReader(logs.store, logs.cipher, run_id).started(state)
+        started = await CallReader(logs.store, logs.cipher, run_id).read_effects(state)
         reversed_names = {it.action.name for it in started if it.action.status == "undone"}
         for effect in listed:  # A repeated command must not mark the replacement too.
             name = effect.call.name
@@ -198,7 +203,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
                 )
         known |= reversed_names - {it.call.name for it in listed}
     if given:  # The effects inside a given effect are undone with it.
-        known |= {ref.id for effect in selected(listed, given) for ref in effect.inner}
+        known |= {ref.id for effect in select_effects(listed, given) for ref in effect.inner}
     if not (names := [name for name in given if not (isinstance(name, str) and name in known)]):
         return
     if state.finished is None:
@@ -212,7 +217,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     by = plain_text(by, MAX_BY_CHARS)
     decisions = tuple(
         as_decision(answer, run_id, last, state.plan.name(last), time.time(), by=by)
-        for answer in undoing(selected(listed, names))
+        for answer in undoing(select_effects(listed, names))
     )
     await amend(logs, state, Amend(uuid.uuid4().hex, by, decisions=decisions))
 
@@ -232,7 +237,7 @@ def _check_is_retryable(state: RunState) -> None:
     finished = state.finished
     reject_copy(run_id, state.copy_of)
     if finished is None and state.parked is not None:
-        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
+        waits = "; ".join(abbreviate(str(wait)) for wait in state.parked)
         raise AgentRaftError(
             f"run {run_id} has not failed: it is waiting for {waits}. Resume it instead.",
             run_id=run_id,

@@ -27,7 +27,7 @@ from agentraft_ray.taxonomy import (
 
 __all__ = [
     "checked_verdict",
-    "described",
+    "describe_for_log",
     "plain_text",
     "summary",
     "summary_if_quoting",
@@ -61,9 +61,9 @@ def plain_text(text: str, max_chars: int | None = None) -> str:
     return text if max_chars is None else text[:max_chars]
 
 
-def described(error: BaseException) -> str:
+def describe_for_log(error: BaseException) -> str:
     """Return an exception's class, message, location and causes as text for the log."""
-    return plain_text(tracebacks.described(error))
+    return plain_text(tracebacks.describe_exception(error))
 
 
 def traceback_of(error: BaseException) -> str:
@@ -123,7 +123,7 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
         cost = FREE if given is FREE else Cost.checked(given)
         return _plain(result, cost, verifier)
     except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
-        why = f"the verifier returned an invalid verdict: {described(error)}"
+        why = f"the verifier returned an invalid verdict: {describe_for_log(error)}"
         return VerificationResult.fault(why[:_MAX_FAULT_CHARS], verifier=verifier, cost=cost)
 
 

@@ -136,7 +136,7 @@ def _as_reported(effect: StartedEffect, state: RunState) -> Action:
     ref = effect.ref
     # `allow="changed_effects"` answers "continue" without recording a decision.
     has_succeeded = state.finished is not None and state.finished.outcome == "succeeded"
-    is_unused = action.status == "succeeded" and not (effect.is_held or effect.within)
+    is_unused = action.status == "succeeded" and not (effect.has_holder or effect.within)
     if not (action.is_kept or (state.skippable_before and has_succeeded and is_unused)):
         return action
     answers = [
@@ -166,7 +166,7 @@ class StartedEffect(NamedTuple):
 
     Attributes:
         within: The `EffectRef.id` of the effects directly around it or around its runs.
-        is_held: Whether a current step holds it, and each child run on the way to it.
+        has_holder: Whether a current step holds it, and each child run on the way to it.
         is_of_other_step: In `dropped_effects`, whether it is up to another step to ask about it.
     """
 
@@ -174,7 +174,7 @@ class StartedEffect(NamedTuple):
     ref: EffectRef
     record: CallRecorded
     within: tuple[str, ...]
-    is_held: bool = True
+    has_holder: bool = True
     is_of_other_step: bool = False
 
     @classmethod
@@ -201,10 +201,10 @@ class StartedEffect(NamedTuple):
         return self._replace(
             ref=replace(self.ref, via=(child.ref.key, *self.ref.via)),
             within=child.within + self.within,
-            is_held=self.is_held and child.is_held,
+            has_holder=self.has_holder and child.has_holder,
         )
 
-    def answered(self, answers: Iterable[EffectAnswer]) -> StartedEffect:
+    def with_answers(self, answers: Iterable[EffectAnswer]) -> StartedEffect:
         """Return the effect with the status that the answers about it establish."""
         action = self.action
         for answer in answers:
@@ -215,14 +215,14 @@ class StartedEffect(NamedTuple):
                 action = dataclasses.replace(action, status="succeeded", error=None)
             elif answer.kind == "absent" and is_resolved:
                 action = dataclasses.replace(action, status="failed")
-            elif answer.kind == "continue" and (answer.is_compared or not self.is_held):
+            elif answer.kind == "continue" and (answer.is_compared or not self.has_holder):
                 action = dataclasses.replace(action, is_kept=True)
         if action.is_kept and action.status == "undone":
             action = dataclasses.replace(action, is_kept=False)
         return self if action is self.action else self._replace(action=action)
 
 
-def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
+def _to_blocked_action(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
     assert record.check is not None
     call = traced_call(record, 0, is_repeat=False)
     objections = record.check.objections
@@ -340,7 +340,7 @@ class CallReader:
         started = [_as_reported(it, state) for it in found.started if it.record.details is not None]
         return sorted([*found.unperformed, *started], key=lambda action: action.started_at)
 
-    async def started(
+    async def read_effects(
         self, state: RunState, ids: Collection[bytes] | None = None
     ) -> list[StartedEffect]:
         """Return the effects of the run and its descendants.
@@ -359,9 +359,9 @@ class CallReader:
         This is the new spending of descendants that have not ended for their parents, and the
         estimate for the calls of owners that have died.
         """
-        return await self._unlogged(_Balance.of(state), cache)
+        return await self._unlogged_cost(_Balance.of(state), cache)
 
-    async def _unlogged(self, balance: _Balance, cache: ActionCache | None) -> RunCost:
+    async def _unlogged_cost(self, balance: _Balance, cache: ActionCache | None) -> RunCost:
         total = NO_COST
         lost = balance.in_flight
         if lost != FREE and not await self._store.lease_alive(balance.owner):
@@ -372,7 +372,7 @@ class CallReader:
                 continue
             reader = CallReader(self._store, self._cipher, run_id)
             if meta and not meta.expired and (own := await reader._read_own_actions(meta, cache)):
-                child = own.balance.recorded + await reader._unlogged(own.balance, cache)
+                child = own.balance.recorded + await reader._unlogged_cost(own.balance, cache)
                 total += child.since(recorded)
             else:
                 total += _UNKNOWN
@@ -393,7 +393,7 @@ class CallReader:
 
     async def _own_actions(self, state: RunState) -> _OwnActions:
         actions: list[Action] = [
-            _blocked(blocked, self._run_id, state.plan.name(blocked.step))
+            _to_blocked_action(blocked, self._run_id, state.plan.name(blocked.step))
             for blocked in await self.records(state.blocked)
         ]
         actions += [
@@ -415,8 +415,8 @@ class CallReader:
             if record.has_acted or has_actions or record.stage != "ended":
                 step = state.plan.name(record.step)
                 ref = EffectRef(state.lineage_root, record.id, step, self._run_id, position)
-                is_held = record.id in state.holders or record.id in state.shown
-                started.append(StartedEffect.of(record, ref)._replace(is_held=is_held))
+                has_holder = record.id in state.holders or record.id in state.shown
+                started.append(StartedEffect.of(record, ref)._replace(has_holder=has_holder))
         # An effect is in use again if a later call has received it, or if its successor is gone.
         answers = [
             it
@@ -453,7 +453,7 @@ class CallReader:
         by_effect: dict[str, list[EffectAnswer]] = {}
         for answer in answers:
             by_effect.setdefault(answer.effect.id, []).append(answer)
-        started = [it.answered(by_effect.get(it.action.id, ())) for it in started]
+        started = [it.with_answers(by_effect.get(it.action.id, ())) for it in started]
         return own._replace(unperformed=unperformed, started=started, answers=answers)
 
     async def _read_own_actions(

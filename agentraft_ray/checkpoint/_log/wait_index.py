@@ -31,7 +31,7 @@ def cursor_of(run_id: str, entry: WaitEntry) -> str:
     return f"{int(entry.admitted_at * 1e6):014x}:{run_id}:{entry.step}:{entry.position}"
 
 
-def location_of(cursor: str) -> tuple[str, int]:
+def parse_cursor(cursor: str) -> tuple[str, int]:
     """Return the run id and the log position in a cursor."""
     _, run_id, _, position = cursor.split(":")
     return run_id, int(position)

@@ -99,9 +99,9 @@ async def has_unknown_runs(archived: ArchivedRuns, batch: str) -> bool:
         return False
     survey = await archived.catalog.survey()
     names -= {file.name for file in survey.files if not (file.entry and file.entry.is_adopted)}
-    # The runs of a batch are held, so their files have no expiry.
-    held = [name for name in names if expiry_of(name) > survey.now_s + MAX_RETENTION_S / 2]
-    for name in sorted(held, reverse=True)[:_MAX_SEARCHED_FILES]:
+    # The runs of a batch are retained, so their files have no expiry.
+    retained = [name for name in names if expiry_of(name) > survey.now_s + MAX_RETENTION_S / 2]
+    for name in sorted(retained, reverse=True)[:_MAX_SEARCHED_FILES]:
         with contextlib.suppress(FileNotFoundError):
             if _has_batch(await archived.run(files.index, name), batch):
                 return True

@@ -109,7 +109,7 @@ class Survey(NamedTuple):
     indexed: dict[RunPart, int]
     files: Sequence[CatalogFile]
 
-    def published(self) -> list[tuple[CatalogFile, FileEntry]]:
+    def published_files(self) -> list[tuple[CatalogFile, FileEntry]]:
         """Return the published archive files that have not expired, newest first."""
         return [
             (file, file.entry)
@@ -119,7 +119,7 @@ class Survey(NamedTuple):
 
     def counts(self) -> dict[RunPart, int]:
         """Count the finished, failed and cancelled runs in the store and the archive together."""
-        files = self.published()
+        files = self.published_files()
         return {
             part: count + sum(file.counts[part] for file, _ in files)
             for part, count in self.indexed.items()

@@ -86,8 +86,8 @@ class Backlog(NamedTuple):
 class ArchiveSchedule:
     """A background task that archives the finished runs of one store when a file is due.
 
-    It also sweeps held runs, with or without an archive. The periodic checks run on the event loop
-    that first renews a lease.
+    It also sweeps retained runs, with or without an archive. The periodic checks run on the event
+    loop that first renews a lease.
     """
 
     def __init__(
@@ -231,7 +231,7 @@ class ArchiveSchedule:
         if time.monotonic() >= self._clean_at:
             self._clean_at = time.monotonic() + CLEANUP_S
             await self._archiver.delete_expired()
-            await self._with_lock(self._archiver.purge_held)
+            await self._with_lock(self._archiver.purge_retained)
 
     def _has_changed(self, survey: Survey) -> bool:
         """Return True if the backlog of runs to archive should be measured again.
@@ -275,7 +275,7 @@ class ArchiveSchedule:
         survey = await self._catalog.survey()
         recent = (
             entry
-            for _, entry in survey.published()
+            for _, entry in survey.published_files()
             if entry.newest_us / 1_000_000 > survey.now_s - _DEFER_S
         )
         return any(entry.is_named for entry in recent)

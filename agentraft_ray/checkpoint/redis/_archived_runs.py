@@ -29,7 +29,7 @@ from agentraft_ray.checkpoint._pages import PAGE_ROWS, PageId
 from agentraft_ray.checkpoint._run_store import ERASED, ArchivePointer, RunBrief, RunPart, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._group_commit import one_write
-from agentraft_ray.checkpoint.redis._scripts import POINTER, Keys, Op, frame_list, refused
+from agentraft_ray.checkpoint.redis._scripts import POINTER, Keys, Op, frame_list, rejection_error
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, RunExpired, StoreUnavailable
 from agentraft_ray.limits import Limits
@@ -259,7 +259,7 @@ class ArchivedRuns:
             one_write(Op.RESTORE, run_id, fields, self._keys.run(run_id))
         )
         if isinstance(reply, list):
-            raise refused(run_id, reply, self._calls.shown_url)
+            raise rejection_error(run_id, reply, self._calls.shown_url)
 
     # --- Lists ---
 
@@ -271,7 +271,7 @@ class ArchivedRuns:
         The caller must read the index first, so that a run that is being archived is not missed.
         """
         found = list(indexed)
-        for file, entry in (await self.catalog.survey()).published():
+        for file, entry in (await self.catalog.survey()).published_files():
             if len(found) >= count and (not found or entry.newest_us < found[-1][0].number):
                 break
             if not file.counts[part] or (before is not None and entry.oldest_us > before.number):
@@ -296,7 +296,7 @@ class ArchivedRuns:
     async def count_missing(self, *, with_pages: bool) -> int:
         """Return the number of runs whose files are missing."""
         missing = set()
-        for file, entry in (await self.catalog.survey()).published():
+        for file, entry in (await self.catalog.survey()).published_files():
             if entry.kept_until_s or (entry.page and not with_pages):
                 continue
             try:
@@ -308,7 +308,7 @@ class ArchivedRuns:
         # Survey again to exclude files that have just expired.
         survey = await self.catalog.survey()
         return sum(
-            file.counts["finished"] for file, _ in survey.published() if file.name in missing
+            file.counts["finished"] for file, _ in survey.published_files() if file.name in missing
         )
 
     def _list(
@@ -353,7 +353,7 @@ class ArchivedRuns:
     def empty_page(self, name: str, entry: FileEntry) -> bool:
         """Remove all logs and entries from a page's file, or return False as `delete` does."""
         is_emptied = False
-        for files in self._owned(entry):
+        for files in self._owned_files(entry):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 files.erase_entries(name, None)
                 if run_ids := {row.run_id for row in files.index(name).rows if row.record_count}:
@@ -368,10 +368,10 @@ class ArchivedRuns:
 
     def owns(self, entry: FileEntry) -> bool:
         """Return True if this store may change a file in this object's own location."""
-        urls = {files.location.url for files in self._owned(entry)}
+        urls = {files.location.url for files in self._owned_files(entry)}
         return self.own_files is not None and self.own_files.location.url in urls
 
-    def _owned(self, entry: FileEntry | None) -> list[ArchiveFiles]:
+    def _owned_files(self, entry: FileEntry | None) -> list[ArchiveFiles]:
         is_writer = entry is not None and entry.store == self._calls.shown_url
         return list(filter(None, [self._default_files, self.own_files if is_writer else None]))
 
@@ -379,7 +379,7 @@ class ArchivedRuns:
         """Return the location and name of every known file, and whether this store owns it."""
         entries = {file.name: file.entry for file in (await self.catalog.survey()).files}
         found = {
-            (files.location.url, name): (files, name, files in self._owned(entries.get(name)))
+            (files.location.url, name): (files, name, files in self._owned_files(entries.get(name)))
             for files in self.configured_files
             for name in await self.run(files.names)
         }
@@ -396,7 +396,7 @@ class ArchivedRuns:
         was written or adopted through this store's address.
         """
         is_deleted = False
-        for files in self._owned(entry):
+        for files in self._owned_files(entry):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 is_deleted = is_deleted or files.location.url == entry.url or files.exists(name)
                 files.delete(name)

@@ -109,7 +109,7 @@ class Exported(NamedTuple):
     run: FinishedRun
     end: RunEnd
     retention_s: float
-    # Held runs share a file only with those of the same batch and retention.
+    # Retained runs share a file only with those of the same batch and retention.
     hold: tuple[str, float]
 
     @property
@@ -466,7 +466,7 @@ class Archiver:
         """
         # A marker follows its entry, so a concurrent seal cannot make a file appear to be in use.
         marked = await self._archived.run(self.files.list_marked)
-        for file, entry in (await self._catalog.survey()).published():
+        for file, entry in (await self._catalog.survey()).published_files():
             if file.name in marked:
                 is_in_use = entry.is_current_page or file.counts["finished"]
                 if is_in_use and self._archived.owns(entry):
@@ -506,7 +506,7 @@ class Archiver:
         survey = await self._catalog.survey()
         unused = [
             (file, entry)
-            for file, entry in survey.published()
+            for file, entry in survey.published_files()
             if not (file.counts["finished"] or entry.is_current_page)
         ]
         batches = {entry.batch for _, entry in unused if entry.page}
@@ -553,8 +553,8 @@ class Archiver:
             )
         return now_s < until_s
 
-    async def purge_held(self) -> None:
-        """Remove deleted runs from the files of held runs, which never expire.
+    async def purge_retained(self) -> None:
+        """Remove deleted runs from the files of retained runs, which never expire.
 
         The caller holds the lock, because an erasure may rewrite the same files.
         """
@@ -562,7 +562,7 @@ class Archiver:
         archived = self._archived
         withdrawn = {
             file.name: set(file.withdrawn)
-            for file, _ in survey.published()
+            for file, _ in survey.published_files()
             if file.withdrawn and expiry_of(file.name) > survey.now_s + MAX_RETENTION_S / 2
         }
         for files, name, is_own in await archived.all_files() if withdrawn else ():

@@ -217,7 +217,7 @@ class ServerConnections:
         for reply in waits:
             if isinstance(reply, Exception):
                 raise reply
-        if not barrier.kept(waits[-1]) and not all(
+        if not barrier.is_confirmed_by(waits[-1]) and not all(
             isinstance(reply, Exception) for reply in replies
         ):
             raise NotDurableYet(

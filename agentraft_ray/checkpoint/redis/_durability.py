@@ -61,7 +61,7 @@ class Barrier:
             return ("WAITAOF", 1, self.replicas, timeout_ms)
         return ("WAIT", self.replicas, timeout_ms) if self.command else ()
 
-    def kept(self, reply: Any) -> bool:
+    def is_confirmed_by(self, reply: Any) -> bool:
         """Return True if a reply to WAIT or WAITAOF confirms the requested durability."""
         if self.command == "WAITAOF":
             return int(reply[0]) >= 1 and int(reply[1]) >= self.replicas

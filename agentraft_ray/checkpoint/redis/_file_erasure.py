@@ -93,7 +93,7 @@ async def erase_archived(
                 remaining += await erasure.run(run_ids, keys, dry_run=dry_run)
         searched.update(name for _, name, _ in listed)
         # A page may have been sealed again from a file that still had the runs.
-        if dry_run or await _pages_of(archived, keys) <= searched:
+        if dry_run or await _list_page_files(archived, keys) <= searched:
             break
     if not dry_run:
         for files in archived.configured_files:
@@ -102,7 +102,7 @@ async def erase_archived(
     return remaining
 
 
-async def _pages_of(archived: ArchivedRuns, batches: Container[str]) -> set[str]:
+async def _list_page_files(archived: ArchivedRuns, batches: Container[str]) -> set[str]:
     """Return the names of the files that the catalog has for the pages of some batches."""
     return {
         file.name
@@ -163,12 +163,18 @@ class _FileErasure(NamedTuple):
                 await archived.run(files.erase, name, {row.run_id for row in runs})
         has_data = bool(runs) or has_entries
         # The rewrite may have recreated the file of a page after a seal had deleted it.
-        if has_data and index.batch and self.is_own and not dry_run and not await self._listed():
+        if (
+            has_data
+            and index.batch
+            and self.is_own
+            and not dry_run
+            and not await self._read_catalog_entry()
+        ):
             await archived.run(files.delete, name)
         return has_data
 
     async def _withdraw(self, rows: Sequence[IndexRow]) -> None:
-        file = await self._listed() if rows else None
+        file = await self._read_catalog_entry() if rows else None
         if file is None or file.entry is None or file.entry.kept_until_s:
             return
         for row in rows:
@@ -177,12 +183,12 @@ class _FileErasure(NamedTuple):
                     self.name, row.run_id, row.outcome, to_index=False
                 )
 
-    async def _listed(self) -> CatalogFile | None:
+    async def _read_catalog_entry(self) -> CatalogFile | None:
         return await self.archived.catalog.read_file(self.name)
 
     async def _is_in_use(self) -> bool:
         """Return False for a file that was revoked, or was superseded and has been deleted."""
-        file = await self._listed()
+        file = await self._read_catalog_entry()
         urls = {files.location.url for files in self.archived.configured_files}
         if (
             file is None

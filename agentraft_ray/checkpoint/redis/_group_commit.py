@@ -218,7 +218,7 @@ class GroupCommit:
         self._moves: list[str] = []
         self._moving = asyncio.Lock()
         self._tally = tally
-        self._held = 0
+        self._queued_appends = 0
         self._capacity_lock = asyncio.Lock()
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
@@ -250,18 +250,18 @@ class GroupCommit:
                 while self._is_full(count):
                     self._freed.clear()
                     await self._freed.wait()
-        self._held += count
+        self._queued_appends += count
         try:
             write.queued_at = time.monotonic()
             self._queue.append(write)
             self._wake()
             return await write.future
         finally:
-            self._held -= count
+            self._queued_appends -= count
             self._freed.set()
 
     def _is_full(self, more: int) -> bool:
-        return self._held > 0 and self._held + more > _MAX_QUEUED_APPENDS
+        return self._queued_appends > 0 and self._queued_appends + more > _MAX_QUEUED_APPENDS
 
     def note(self, move: str, run_id: str) -> None:
         """Queue an idempotent update of the run index.
@@ -275,11 +275,11 @@ class GroupCommit:
         """Queue the index update for a finished run whose log expires in `ttl_ms`."""
         self.note(f"finish {ttl_ms} {outcome}", run_id)
 
-    async def indexed(self) -> None:
+    async def flush_index(self) -> None:
         """Wait until all index updates queued so far have been sent, but not for later writes."""
         await asyncio.shield(self._send_moves())
 
-    async def settled(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until nothing is queued or in flight."""
         # A flusher that was cancelled before it started has not reset `_flusher`.
         while self._flusher is not None and not self._flusher.done():

@@ -187,7 +187,7 @@ class PageWriter:
         )
         # The registration comes first, so that every file that may have data is in the catalog.
         await self._catalog.announce(name, registered)
-        old = await self._file_of(rows.state)
+        old = await self._read_catalog_entry(rows.state)
         selection = await self._select(rows.page.batch, keys)
         exported = [
             export
@@ -223,7 +223,7 @@ class PageWriter:
             await self._archiver.delete_withdrawn()
             await self._archiver.update_markers()
 
-    async def _file_of(self, state: bytes) -> CatalogFile | None:
+    async def _read_catalog_entry(self, state: bytes) -> CatalogFile | None:
         """Return the catalog's data about the file in a page's state, or None for a new page."""
         if not state:
             return None
@@ -385,7 +385,9 @@ class PageWriter:
     async def _current_file(self, page: PageId) -> CatalogFile | None:
         key = self._keys.sealed(page.batch)
         field = f"p{page.series}:{page.number}"
-        return await self._file_of(await self._calls.read(lambda it: it.hget(key, field), key))
+        return await self._read_catalog_entry(
+            await self._calls.read(lambda it: it.hget(key, field), key)
+        )
 
     async def run_ids(self, page: PageId) -> list[str]:
         """See `PageStore`."""

@@ -44,18 +44,18 @@ __all__ = [
     "TRANSITION",
     "Keys",
     "Op",
-    "admission_of",
     "admit_item",
-    "answer_of",
     "append_item",
     "as_store_error",
+    "decode_admission",
+    "decode_answer",
+    "decode_meta",
+    "decode_token",
     "frame",
     "frame_list",
     "lua",
-    "meta_of",
-    "refused",
+    "rejection_error",
     "sha1",
-    "token_of",
 ]
 
 
@@ -208,7 +208,7 @@ _REJECTIONS = {kind.value.encode(): kind for kind in AnswerKind}
 _STATUS = {"open": 1, "parked": 2, "finished": 3}
 
 
-def _packed(token: OwnerToken) -> bytes:
+def _encode_token(token: OwnerToken) -> bytes:
     return f"{token.epoch}:{token.owner}".encode()
 
 
@@ -220,7 +220,7 @@ def _append_header(
     return (
         Op.APPEND
         + bytes((wide, _STATUS[status], leased))
-        + frame((_packed(token), _packed(claim or token)))
+        + frame((_encode_token(token), _encode_token(claim or token)))
     )
 
 
@@ -290,7 +290,7 @@ def admit_item(
         *frame_list(new.records),
         head,
         nonce,
-        _packed(token),
+        _encode_token(token),
         append_id,
         new.label,
         (new.retention or default).encode(),
@@ -301,7 +301,7 @@ def admit_item(
     return Op.ADMIT + frame(fields)
 
 
-def answer_of(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreError:
+def decode_answer(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreError:
     """Decode the script's reply to an append."""
     if reply == 1:
         return AppendAnswer(
@@ -317,12 +317,12 @@ def answer_of(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreE
             f"The store at {url} rejected an append to run {entry.run_id!r}: {reply[1].decode()}",
             run_id=entry.run_id,
         )
-    return AppendAnswer(_REJECTIONS[word], token_of(reply[1]), reply[2], reply[3] or GENESIS)
+    return AppendAnswer(_REJECTIONS[word], decode_token(reply[1]), reply[2], reply[3] or GENESIS)
 
 
-def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
+def decode_admission(run_id: str, reply: list[Any], url: str) -> Admission:
     """Decode the script's reply to the creation of a run, or raise `StoreError`."""
-    meta = meta_of(run_id, reply, url)
+    meta = decode_meta(run_id, reply, url)
     if meta is None:
         raise StoreError(
             f"The store at {url} did not create run {run_id!r} and does not contain it. Check the "
@@ -332,16 +332,16 @@ def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
     return Admission(reply[0] == 1, meta)
 
 
-def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
+def decode_meta(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
     """Decode a run's metadata from the script's reply, or raise `StoreError`."""
     if isinstance(reply[0], bytes):
         if reply[0] == b"missing":
             return None
-        raise refused(run_id, reply, url)
+        raise rejection_error(run_id, reply, url)
     _, token, index, head, status, admission, outcome, expired, size, *more = reply
     if more and (pointer := ArchivePointer.decode(more[0])):
         return RunMeta(
-            token_of(token),
+            decode_token(token),
             pointer.record_count,
             head,
             "finished",
@@ -352,7 +352,7 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
             pointer,
         )
     return RunMeta(
-        token_of(token),
+        decode_token(token),
         index,
         head,
         status.decode(),
@@ -363,7 +363,7 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
     )
 
 
-def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
+def rejection_error(run_id: str, reply: list[Any], url: str) -> StoreError:
     """Convert a rejection from the script to a `StoreError`."""
     text = reply[1].decode()
     if reply[0] == b"foreign":
@@ -378,7 +378,7 @@ def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
     )
 
 
-def token_of(packed: bytes) -> OwnerToken:
+def decode_token(packed: bytes) -> OwnerToken:
     """Decode an owner token as the server stores it."""
     epoch, _, owner = packed.decode().partition(":")
     return OwnerToken(int(epoch), owner) if epoch else NO_OWNER

@@ -28,7 +28,7 @@ from agentraft_ray.checkpoint._run_store import (
 )
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns
-from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, lua, token_of
+from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, decode_token, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError
 
@@ -56,7 +56,7 @@ class SealedRun(NamedTuple):
     def meta(self) -> RunMeta:
         """Return the metadata that the run would have as an archived run."""
         row = self.row
-        token = token_of(self.end.token)
+        token = decode_token(self.end.token)
         admission = self.end.admission
         if not self.has_log:
             return RunMeta(token, 0, GENESIS, "finished", admission, row.outcome, True)
@@ -73,7 +73,7 @@ class SealedRun(NamedTuple):
 
     def answer(self, entry: AppendEntry) -> AppendAnswer:
         """Return the answer to an append. Only the repetition of the last append succeeds."""
-        token = token_of(self.end.token)
+        token = decode_token(self.end.token)
         if (token, self.end.append_id) == (entry.token, entry.append_id):
             index = entry.index + len(entry.records)
             return AppendAnswer(AnswerKind.APPENDED, token, index, entry.new_head)
@@ -127,7 +127,7 @@ class SealedRows:
             return {}
         return {
             page.number: file.name
-            for file, entry in (await self._archived.catalog.survey()).published()
+            for file, entry in (await self._archived.catalog.survey()).published_files()
             if entry.is_current_page
             and (page := PageId.parse(entry.page)) == (batch, series, page.number)
         }

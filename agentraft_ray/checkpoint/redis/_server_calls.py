@@ -138,8 +138,8 @@ class ServerCalls:
         )
         with self._loops_lock:
             self._loops = {
-                event_loop: held
-                for event_loop, held in self._loops.items()
+                event_loop: other
+                for event_loop, other in self._loops.items()
                 if not event_loop.is_closed()
             } | {loop: state}
         # An event loop finalizes its asynchronous generators when it ends, so the sockets are
@@ -182,8 +182,8 @@ class ServerCalls:
         with self._loops_lock:
             state = self._loops.pop(asyncio.get_running_loop(), None)
         if state is not None:
-            await state.archive_writer.settled()
-            await state.writer.settled()
+            await state.archive_writer.wait_until_idle()
+            await state.writer.wait_until_idle()
             await state.guard.aclose()
         if self._address.server is not None:
             await runtime_threads.run(self._address.server.leave)
@@ -198,14 +198,14 @@ class ServerCalls:
         state = await self.loop_state()
         retries = StoreRetries(self.policy)
 
-        async def checked(client: Any) -> T:
+        async def check_format_and_call(client: Any) -> T:
             await self._format.check(client, writes=False)
             return await call(client)
 
         async with state.leases if lease else state.reads:
             while True:
                 try:
-                    return await _await_cancellable(checked, state.connections.client)
+                    return await _await_cancellable(check_format_and_call, state.connections.client)
                 except (RedisError, OSError) as error:
                     await state.connections.repair(
                         await retries.wait_out(error, key), (TRANSITION, INDEX)

@@ -55,7 +55,7 @@ from agentraft_ray.checkpoint._run_store import (
     StoreMemory,
     check_entries,
     in_round_trips,
-    revoked,
+    revoked_lease_error,
 )
 from agentraft_ray.checkpoint._tables import (
     BATCH_TABLE_PREFIX,
@@ -95,14 +95,14 @@ from agentraft_ray.checkpoint.redis._scripts import (
     TRANSITION,
     Keys,
     Op,
-    admission_of,
     admit_item,
-    answer_of,
     append_item,
     as_store_error,
+    decode_admission,
+    decode_answer,
+    decode_meta,
     frame_list,
-    meta_of,
-    refused,
+    rejection_error,
 )
 from agentraft_ray.checkpoint.redis._sealed_rows import SERIES_FIELD, SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import LoopState, ServerAddress, ServerCalls
@@ -141,7 +141,7 @@ class RunIndex:
 
     async def open_runs(self) -> list[str]:
         """Return the ids of all unfinished runs, oldest first, and correct stale entries."""
-        state = await self.indexed()
+        state = await self.flush_index()
         key = self._keys.open
         found: list[str] = []
         for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
@@ -152,7 +152,7 @@ class RunIndex:
         self, part: RunPart, count: int, before: RunPlace | None
     ) -> list[tuple[RunPlace, bytes]]:
         """Return one page of the runs with the status `part`, and their labels, newest first."""
-        state = await self.indexed()
+        state = await self.flush_index()
         found: list[tuple[RunPlace, bytes]] = []
         while len(found) < count:
             positions = await self._positions(
@@ -174,10 +174,10 @@ class RunIndex:
             ]
         return found[:count]
 
-    async def indexed(self) -> LoopState:
+    async def flush_index(self) -> LoopState:
         """Wait until this process's index updates are applied, and return the loop's state."""
         state = await self._calls.loop_state()
-        await state.writer.indexed()
+        await state.writer.flush_index()
         return state
 
     async def _positions(self, key: str, count: int, before: RunPlace | None) -> list[RunPlace]:
@@ -504,7 +504,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         sealed = [new for new, reply in pairs if reply == [b"sealed"]]
         answers = iter(await self._admit_to_sealed_rows(sealed) if sealed else ())
         return [
-            next(answers) if reply == [b"sealed"] else self._admitted(state, new, reply)
+            next(answers)
+            if reply == [b"sealed"]
+            else self._handle_admission_reply(state, new, reply)
             for new, reply in pairs
         ]
 
@@ -542,24 +544,26 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             items.append(admit_item(new, nonce, self.retention, row_key, file))
             keys.append((*self.keys.run(new.run_id), *(self.keys.batch(batch) if batch else ())))
         write = Write(Op.ADMIT, [new.run_id for new in admissions], items, keys)
-        held = {
+        retained = {
             new.run_id: new.retention.log_s
             for new in admissions
             if new.retention is not None and new.retention.holders
         }
-        if held and not state.connections.is_cluster:  # Both writes share one round trip.
+        if retained and not state.connections.is_cluster:  # Both writes share one round trip.
             return (
-                await asyncio.gather(self.schedule_sweeps(held), state.writer.submit_all(write))
+                await asyncio.gather(self.schedule_sweeps(retained), state.writer.submit_all(write))
             )[1]
-        await self.schedule_sweeps(held)
+        await self.schedule_sweeps(retained)
         return await state.writer.submit_all(write)
 
-    def _admitted(self, state: LoopState, new: NewRun, reply: Any) -> Admission | StoreError:
+    def _handle_admission_reply(
+        self, state: LoopState, new: NewRun, reply: Any
+    ) -> Admission | StoreError:
         if reply == 1:
             return Admission(True, new.meta())
         run_id = new.run_id
         try:
-            answer = admission_of(run_id, _raised(reply), self._calls.shown_url)
+            answer = decode_admission(run_id, _raise_if_error(reply), self._calls.shown_url)
         except StoreError as error:
             return error
         if answer.meta.expired:
@@ -649,7 +653,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 [wait for entry, reply in pairs if reply == 1 for wait in entry.unlisted]
             )
         url = self._calls.shown_url
-        return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
+        return [
+            decode_answer(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)
+        ]
 
     async def _note_append(self, state: LoopState, entry: AppendEntry, reply: int) -> None:
         if reply > 1:
@@ -683,7 +689,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         state = await self._calls.loop_state()
         reply = await state.writer.submit(one_write(Op.LIST, "runs", fields, (self.keys.waits,)))
         if isinstance(reply, list):
-            raise refused("the index of waits", reply, self._calls.shown_url)
+            raise rejection_error("the index of waits", reply, self._calls.shown_url)
 
     async def push_command(self, run_id: str, command: Command) -> bool:
         """Add a command to a run's inbox, and return False if it was ignored.
@@ -701,7 +707,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if isinstance(reply, list):
             if reply[0] == b"full":
                 raise inbox_full(run_id, MAX_INBOX)
-            raise refused(run_id, reply, self._calls.shown_url)
+            raise rejection_error(run_id, reply, self._calls.shown_url)
         # On a Redis Cluster the queue is in another slot, so the same script cannot write to it.
         # The owner is read after the push, because a later owner finds the command when it claims
         # the run. A repeated push notifies too, in case the first one was interrupted. Errors are
@@ -763,7 +769,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                     "first.",
                     run_id=run_id,
                 )
-            raise refused(run_id, reply, self._calls.shown_url)
+            raise rejection_error(run_id, reply, self._calls.shown_url)
         state.writer.note("drop", run_id)
         if is_last:
             await self._archiver.delete_withdrawn()
@@ -777,9 +783,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             chunk = check_run_ids(list(run_ids[start : start + _CHUNK]))
             write = Write(Op.ERASE, chunk, [Op.ERASE] * len(chunk), [*map(self.keys.run, chunk)])
             for run_id, reply in zip(chunk, await writer.submit_all(write), strict=True):
-                _raised(reply)
+                _raise_if_error(reply)
                 writer.note("drop", run_id)
-        await writer.indexed()
+        await writer.flush_index()
 
     async def erase_files(self, run_ids: Collection[str], *, dry_run: bool) -> list[str]:
         """Remove erased data from the store's files, and describe the files that it cannot change.
@@ -821,13 +827,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Move finished runs to the archive, after waiting for any other active archiver."""
         self._require_archive()
         await self._index.open_runs()  # This also indexes runs that have just finished.
-        await self._index.indexed()
+        await self._index.flush_index()
         try:
             async with self._archiver.turn():
                 await sweep(self)
                 await self._archiver.discard_unswitched(older_than_s=0)
                 await self._archiver.delete_expired()
-                await self._archiver.purge_held()
+                await self._archiver.purge_retained()
                 return await self._archiver.archive(older_than_s)
         except OSError as error:
             url = self._archiver.files.location.url
@@ -924,7 +930,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     def _meta(self, run_id: str, reply: list[Any]) -> RunMeta | StoreError | None:
         try:
-            return meta_of(run_id, reply, self._calls.shown_url)
+            return decode_meta(run_id, reply, self._calls.shown_url)
         except StoreError as error:
             return error
 
@@ -959,7 +965,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             replies = map(_unless_foreign, await pipeline.execute(raise_on_error=False))
             return {run_id: data for run_id, data in zip(part, replies, strict=True) if data}
 
-        pairs = zip(run_ids, map(_raised, await self.metas(run_ids)), strict=True)
+        pairs = zip(run_ids, map(_raise_if_error, await self.metas(run_ids)), strict=True)
         metas = {run_id: meta for run_id, meta in pairs if meta and not meta.expired}
         stored = [run_id for run_id, meta in metas.items() if meta.archived is None]
         found: dict[str, list[bytes]] = {}
@@ -1104,7 +1110,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
         """Return the runs that finished at least `older_than_s` seconds ago, oldest first."""
         await self._index.open_runs()  # This also indexes runs that have just finished.
-        await self._index.indexed()
+        await self._index.flush_index()
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
         before = RunPlace(seconds * 1_000_000 + micros - int(older_than_s * 1_000_000) + 1, "")
         # The files' periods overlap, so each further page of a listing would read them all again.
@@ -1185,7 +1191,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs, including archived ones."""
-        await self._index.indexed()
+        await self._index.flush_index()
         return (await self._archived.catalog.survey()).counts()
 
     async def memory(self) -> StoreMemory:
@@ -1209,7 +1215,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if not await self._calls.run_script(
             RENEW, (self.keys.lease(owner),), (max(1, int(ttl_s * 1000)),), lease=True
         ):
-            raise revoked(owner)
+            raise revoked_lease_error(owner)
         self._schedule.keep_active()  # Lease holders finish runs, so they also archive them.
 
     async def release_lease(self, owner: str) -> None:
@@ -1237,7 +1243,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
         found = await self._calls.read(fetch, self.keys.lease(owners[0]))
         return {
-            owner for owner, held in zip(owners, found, strict=True) if held not in {None, REVOKED}
+            owner
+            for owner, lease in zip(owners, found, strict=True)
+            if lease not in {None, REVOKED}
         }
 
     # --- Retention ---
@@ -1252,14 +1260,14 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         found = {}
         missing = []
         for run_id, reply in zip(
-            run_ids, map(_raised, await state.writer.submit_all(write)), strict=True
+            run_ids, map(_raise_if_error, await state.writer.submit_all(write)), strict=True
         ):
             if not reply:
                 missing.append(run_id)
             if not reply or reply[0] == b"foreign":
                 continue
             if reply[0] == b"error":
-                raise refused(run_id, reply, self._calls.shown_url)
+                raise rejection_error(run_id, reply, self._calls.shown_url)
             has_log, age_ms, recorded = reply
             age_s = None if age_ms < 0 else age_ms / 1000
             found[run_id] = Lifetime(Retention.decode(recorded), age_s, bool(has_log))
@@ -1292,7 +1300,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             one_write(Op.SCHEDULE, "runs", frame_list(flat), (self.keys.sweeps,))
         )
         if isinstance(reply, list):
-            raise refused("the schedule of sweeps", reply, self._calls.shown_url)
+            raise rejection_error("the schedule of sweeps", reply, self._calls.shown_url)
 
     async def hold_run(self, run_id: str) -> None:
         """Make an unfinished run one of its own holders, and schedule its sweep."""
@@ -1300,7 +1308,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if life is None or life.age_s is not None or run_id in life.retention.holders:
             return
         await self.schedule_sweeps({run_id: life.retention.log_s})
-        fields = (life.retention.held_by(run_id).encode(),)
+        fields = (life.retention.with_holder(run_id).encode(),)
         state = await self._calls.loop_state()
         await state.writer.submit(one_write(Op.HOLD, run_id, fields, self.keys.core(run_id)))
 
@@ -1354,7 +1362,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             )
             assert isinstance(reply, list)
             if isinstance(reply[0], bytes):
-                raise refused(f"table {name}", reply, self._calls.shown_url)
+                raise rejection_error(f"table {name}", reply, self._calls.shown_url)
             is_applied, version, journal, *may_be_sealed = reply
             if not (may_be_sealed and await self._sealed.restore_entries(batch, change.expected)):
                 return TableReply(bool(is_applied), version, journal)
@@ -1425,7 +1433,7 @@ def _claimed_from(entry: AppendEntry) -> str:
     return "" if claim is None or claim.owner == entry.token.owner else claim.owner
 
 
-def _raised(reply: Any) -> Any:
+def _raise_if_error(reply: Any) -> Any:
     if isinstance(reply, Exception):
         raise as_store_error(reply)
     return reply

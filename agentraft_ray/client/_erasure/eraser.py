@@ -14,7 +14,7 @@ from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Tran
 from agentraft_ray.checkpoint._holds import lineage_table
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
-from agentraft_ray.checkpoint._log.wait_index import location_of
+from agentraft_ray.checkpoint._log.wait_index import parse_cursor
 from agentraft_ray.checkpoint._run_store import ERASED, RunMeta, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.base import CheckpointStore
@@ -228,5 +228,5 @@ async def _erase_runs(
         await store.delete_table(lineage_table(run_id))
     after = ""
     while waits := (await store.list_waits("", after, CHUNK_ROWS))[0]:
-        await store.unlist_waits([wait for wait in waits if location_of(wait)[0] in scope.runs])
+        await store.unlist_waits([wait for wait in waits if parse_cursor(wait)[0] in scope.runs])
         after = waits[-1]

@@ -31,7 +31,7 @@ os.register_at_fork(
 )
 
 
-def notify_for(user: object, logs: RunLogs, settings: NotifySettings) -> Callable[[], None]:
+def start_notifier(user: object, logs: RunLogs, settings: NotifySettings) -> Callable[[], None]:
     """Notify about a store until `user` is collected or the returned function is called."""
     store = logs.store
     place = (store.url, store.keys.prefix) if isinstance(store, RedisCheckpointStore) else id(store)

@@ -33,7 +33,7 @@ class NotifySettings:
     monitor_url: str = ""
     interval_s: int = INTERVAL_S
 
-    def checked(self) -> NotifySettings | None:
+    def validate(self) -> NotifySettings | None:
         """Return the settings, or None without URLs. Raises InvalidConfig and MissingExtra."""
         if not self.urls.split():
             return None

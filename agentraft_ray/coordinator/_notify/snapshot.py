@@ -22,7 +22,7 @@ from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head, batch_names
-from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
+from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, parse_cursor
 from agentraft_ray.client import Client
 from agentraft_ray.client._summaries import live_metas
 from agentraft_ray.errors import (
@@ -134,7 +134,7 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
             seen = known.get(key := _mark(run_id))
             with suppress(RunNotFound, RunExpired, LogCorrupted):
                 if waits := reviews.get(run_id):
-                    group = seen.group if seen else await _group_of(client, run_id)
+                    group = seen.group if seen else await _read_group_name(client, run_id)
                     seen = SeenRun(0, waits, _REVIEW, group, _mark(family_of(run_id)))
                 elif meta.status != "parked":
                     seen = seen and seen._replace(need="", waits=())
@@ -177,13 +177,13 @@ async def _review_waits(client: Client) -> dict[str, tuple[bytes, ...]]:
             cursor = ""
             while entries := (await client.store.list_waits(name, cursor, _CHUNK_RUNS))[0]:
                 for entry in entries:
-                    run_id, _ = location_of(cursor := entry.removeprefix(name))
+                    run_id, _ = parse_cursor(cursor := entry.removeprefix(name))
                     waits[run_id] = (*waits.get(run_id, ()), _mark(cursor))
                 await asyncio.sleep(0)
     return waits
 
 
-async def _group_of(client: Client, run_id: str, state: RunState | None = None) -> str:
+async def _read_group_name(client: Client, run_id: str, state: RunState | None = None) -> str:
     if batch := batch_of(run_id):
         return f"Batch {batch}"
     return f"Pipeline {(state or await client.logs.fold(run_id)).plan.spec.name}"
@@ -195,7 +195,7 @@ async def _parked_run(client: Client, state: RunState) -> SeenRun:
         state.index,
         (_mark(state.committed, sorted(faults)),),
         _REPAIR if faults else "",
-        await _group_of(client, state.run_id, state),
+        await _read_group_name(client, state.run_id, state),
         _mark(family_of(state.run_id)),
     )
 

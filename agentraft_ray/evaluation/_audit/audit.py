@@ -45,7 +45,7 @@ from agentraft_ray.evaluation._audit.drawing import (
 )
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
-    breakdown_of,
+    count_errors,
 )
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
@@ -398,7 +398,7 @@ class Audit:
         sample, rows = await self._read()
         # A row without a result cannot change the rate, so its answer need not be compared.
         ordered = [row for row in rows if row.is_result or not row.known_answer]
-        results = [row for row in _counted(ordered) if row.is_result]
+        results = [row for row in _labelled_prefix(ordered) if row.is_result]
         graded = [(row.grades, row.shown) for row in results if row.grades]
         wrong = sum(shown in grades.wrong for grades, shown in graded)
         head = await self._table.head()
@@ -408,8 +408,10 @@ class Audit:
             labels=len(graded),
             wrong=wrong,
             unlabelled=sum(row.needs_label for row in rows),
-            waiting=sum(row.grades is not None for row in ordered[len(_counted(ordered)) :]),
-            errors=breakdown_of(graded),
+            waiting=sum(
+                row.grades is not None for row in ordered[len(_labelled_prefix(ordered)) :]
+            ),
+            errors=count_errors(graded),
             uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
             is_outdated=is_outdated(sample, head),
@@ -446,7 +448,7 @@ class Audit:
         Call `mark_trained` if a verifier learns from the cases.
         """
         sample = await self._store.sample()
-        uncounted = await self._store.uncounted()
+        uncounted = await self._store.uncounted_positions()
         cases = []
         async for entries in self._table.scan():
             rows = await self._store.training_rows([it.position for it in entries], uncounted)
@@ -478,7 +480,7 @@ class Audit:
         if any(row.is_rechecked for row in rows):
             # The outcome of a row decides whether it is checked, so the rest is no fair sample.
             fresh = [row for row in fresh if not row.is_older]
-        rows = _counted([row for row in fresh if row.results != []])
+        rows = _labelled_prefix([row for row in fresh if row.results != []])
         if any(row.results is None or (row.grades and not row.grades.is_final) for row in rows):
             raise InvalidConfig(
                 "An error bound requires a complete sample, whose labels were compared by the "
@@ -511,14 +513,16 @@ class Audit:
         known, rows = await self._certifying()
         found = _outcomes(known, rows)
 
-        def tested(count: int) -> tuple[int, str]:
+        def digest_results(count: int) -> tuple[int, str]:
             results = [[row[:2] for row in one[:count]] for one in found.outcomes.values()]
             return count, short_digest(results)
 
         async def certify(sample: Sample, _: object) -> BoundReport:
             ledger = sample.ledger
-            ledger.tries += ledger.tested is not None and ledger.tested != tested(ledger.tested[0])
-            ledger.tested = tested(len(rows))
+            ledger.tries += ledger.tested is not None and ledger.tested != digest_results(
+                ledger.tested[0]
+            )
+            ledger.tested = digest_results(len(rows))
             sample.see([rows[-1].position], await self._table.head())
             return found.certify(max_error_rate, review_cost=review_cost, tries=ledger.tries)
 
@@ -529,7 +533,7 @@ class Audit:
         shipped = [
             (row.grades, row.results[at].output) for row in rows if row.grades and row.results
         ]
-        return replace(report, errors=breakdown_of(shipped))
+        return replace(report, errors=count_errors(shipped))
 
 
 def _with_added(value: bytes, _: Head, entry: Entry) -> Entry:
@@ -542,11 +546,11 @@ def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) 
         raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
     shown = decode_output(row.outputs[row.shown])
     if fields:
-        return encode_output(Draft(shown, (), Shape.decode(row.shape)).answered(fields))
+        return encode_output(Draft(shown, (), Shape.decode(row.shape)).with_answers(fields))
     return entered_value(value, shown)
 
 
-def _counted(rows: list[AuditRow]) -> list[AuditRow]:
+def _labelled_prefix(rows: list[AuditRow]) -> list[AuditRow]:
     """Return the rows before the first unlabelled row, because skipping hard rows is a bias."""
     return list(itertools.takewhile(lambda row: not row.needs_label, rows))
 

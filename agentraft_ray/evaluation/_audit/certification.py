@@ -124,7 +124,7 @@ class PolicyOutcomes:
         better = (result for result in results if best is None or total(result) < total(best))
         forecasts = (_more_labels(result, limit, share) for result in better)
         return BoundReport(
-            None if best is None else self._bound(best, limit),
+            None if best is None else self._build_error_bound(best, limit),
             best,
             results,
             limit,
@@ -149,7 +149,7 @@ class PolicyOutcomes:
             passed_after is not None and wrong <= limit * shipped,
         )
 
-    def _bound(self, result: PolicyResult, limit: float) -> ErrorBound:
+    def _build_error_bound(self, result: PolicyResult, limit: float) -> ErrorBound:
         return ErrorBound(
             step=self.step,
             max_error_rate=limit,

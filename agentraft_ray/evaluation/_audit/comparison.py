@@ -212,7 +212,7 @@ class ComparisonAudit:
         if choice is None:
             right, marks = await _judged_by_value(reader, pair, value)
         else:
-            right, marks = _judged_by_choice(_shuffled(draw, pair), choice)
+            right, marks = _judged_by_choice(_shuffle_sides(draw, pair), choice)
         logs = self._client.logs
         item = f"label {reader.old.run_id(pair.old.entry)}"
         holder = secrets.token_hex(8)
@@ -237,7 +237,7 @@ class ComparisonAudit:
         value = side.own.data if is_right else label.value
         if side.own.data is not None and side.step == LAST_STEP and not is_experiment(table.name):
             reader = AuditReader(self._client, table)
-            row = await reader.drawn(side.entry, Sample(), None)
+            row = await reader.read_drawn_row(side.entry, Sample(), None)
             row.shown = row.add(side.own.data)  # A reviewer may have replaced it since.
             made = await reader.decision(row, by, is_right=is_right)
             correction = None if is_right or row.effects else value
@@ -277,11 +277,11 @@ class ComparisonAudit:
     async def _pending(self, reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
         """Yield the drawn rows that need a label. If none does, look for rows that have changed."""
         is_complete = True
-        async for pair in _unlabelled(reader, draw):
+        async for pair in _unlabelled_pairs(reader, draw):
             is_complete = False
             yield pair
         if is_complete:
-            async for pair in _unlabelled(reader, await self._list(reader, draw, draw)):
+            async for pair in _unlabelled_pairs(reader, await self._list(reader, draw, draw)):
                 yield pair
 
     async def _drawn_pair(self, reader: PairReader, draw: DifferenceDraw, row_id: str) -> Pair:
@@ -291,8 +291,8 @@ class ComparisonAudit:
         raise InvalidConfig(f"row_id must be a drawn row that differs, got {row_id!r:.150}.")
 
     async def _item(self, reader: PairReader, draw: DifferenceDraw, pair: Pair) -> ComparisonItem:
-        first, second = _shuffled(draw, pair)
-        inputs, given = await AuditReader(self._client, reader.old).task_of(pair.old.entry)
+        first, second = _shuffle_sides(draw, pair)
+        inputs, given = await AuditReader(self._client, reader.old).read_task(pair.old.entry)
         return ComparisonItem(
             row_id=pair.old.entry.id or "",
             inputs=inputs,
@@ -316,13 +316,13 @@ async def _pairs(reader: PairReader, rows: list[tuple[int, int]]) -> AsyncIterat
                 yield pair
 
 
-async def _unlabelled(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
+async def _unlabelled_pairs(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
     async for pair in _pairs(reader, draw.rows):
         if not is_graded(await reader.grades(pair)):
             yield pair
 
 
-def _shuffled(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:
+def _shuffle_sides(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:
     """Return the sides in their shown order. The end of the rank is independent of its start."""
     return (pair.new, pair.old) if draw.rank(pair.new.entry.key)[-1] % 2 else (pair.old, pair.new)
 

@@ -123,7 +123,9 @@ class Drawing:
             for entry in await table.entries(positions):
                 if not entry.is_erased:
                     if (row := rows.get(entry.position)) is None or row.sample != sample.id:
-                        row = rows[entry.position] = await self.reader.drawn(entry, sample, row)
+                        row = rows[entry.position] = await self.reader.read_drawn_row(
+                            entry, sample, row
+                        )
                     await self.grader.grade(row, entry, sample)
             sample.size = max(sample.size, start + len(positions))
             sample.see([at for at, row in rows.items() if row.grades], head)

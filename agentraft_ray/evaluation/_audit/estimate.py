@@ -11,7 +11,7 @@ from agentraft_ray._util.terminal import table_text
 from agentraft_ray.evaluation._audit.sample import Grades
 from agentraft_ray.evaluation._measurement.report import VerifierReport
 
-__all__ = ["AuditEstimate", "ErrorBreakdown", "breakdown_of"]
+__all__ = ["AuditEstimate", "ErrorBreakdown", "count_errors"]
 
 _MAX_LINES = 10
 
@@ -43,7 +43,7 @@ class ErrorBreakdown:
                 yield table_text([(title, "wrong"), *rows[:_MAX_LINES]])
 
 
-def breakdown_of(rows: Sequence[tuple[Grades, bytes | None]]) -> ErrorBreakdown:
+def count_errors(rows: Sequence[tuple[Grades, bytes | None]]) -> ErrorBreakdown:
     """Count the errors, given each row's grades and the digest of its shipped output or None."""
     fields = Counter[str]()
     sizes = Counter[tuple[str, str]]()

@@ -28,7 +28,7 @@ from agentraft_ray._worker.journal.interception import (
     current_interceptor,
 )
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, seats_of
+from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, assign_seats
 from agentraft_ray.evaluation._audit.step_log import StoredReply, check_declared
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
@@ -125,7 +125,7 @@ class VoteRecorder:
                 "A certified vote must not use a FleetVerifier, because the audit verifies samples "
                 "in its own process. Pass the deployed verifier itself."
             )
-        self.seats = seats_of(self.vote.voters)
+        self.seats = assign_seats(self.vote.voters)
         self._compiled = compiled
         self._chains: list[list[list[str]]] = []
         for seat in itertools.chain(*self.seats):
@@ -156,18 +156,18 @@ class VoteRecorder:
     ) -> tuple[list[Draw], dict[bytes, bytes]]:
         """Return the sample of each seat, and the encoded outputs by digest.
 
-        A voter is not called if its sample is among the `stored` replies, by `StoredReply.seat`.
+        A voter is not called if its sample is among the `stored` replies, by their `sample_key`.
 
         Raises:
             InvalidConfig: The step has an effect, or a service or the budget stopped a sample.
         """
         draws = []
         outputs = dict[bytes, bytes]()
-        seats = Counter[str]()
+        counts = Counter[str]()
         for chain, sandbox in zip(self._chains, self._sandboxes, strict=True):
             [voter] = chain[0]
-            replies = [stored.get((voter, seats[voter] + retry)) for retry in range(len(chain))]
-            seats[voter] += len(chain)
+            replies = [stored.get((voter, counts[voter] + retry)) for retry in range(len(chain))]
+            counts[voter] += len(chain)
             if len(chain) == 1 and replies[0] and replies[0].data is None:
                 draws.append(Draw(usd=replies[0].cost.usd))  # The voter has raised an error.
                 continue

@@ -84,7 +84,7 @@ class AuditReader:
         if (await self.client.logs.fold(self.table.run_id(entry))).plan.index_of(name) is None:
             raise InvalidConfig(f"step must be a step of batch {self.table.name!r}, got {name!r}.")
 
-    async def drawn(self, entry: Entry, sample: Sample, old: AuditRow | None) -> AuditRow:
+    async def read_drawn_row(self, entry: Entry, sample: Sample, old: AuditRow | None) -> AuditRow:
         """Return a row as it is now, with the label and samples of `old` that still apply."""
         result = entry.result
         own = await self._own_result(entry, old)
@@ -177,7 +177,7 @@ class AuditReader:
             shape=row.shape,
         )
 
-    async def task_of(self, entry: Entry) -> tuple[dict[str, Any], str]:
+    async def read_task(self, entry: Entry) -> tuple[dict[str, Any], str]:
         """Return a row's inputs, and its task as text. Neither shows the work of any version."""
         run_id = self.table.run_id(entry)
         stored = (await self.client.logs.tasks([run_id])).get(run_id)
@@ -196,7 +196,7 @@ class AuditReader:
             # The log has the decision of a reviewer, with the outputs that it is about.
             if not entry.has_run or answer is None or origin_of(answer, row) is None:
                 return []
-            row = await self.drawn(entry, Sample(id=row.sample if row else ""), row)
+            row = await self.read_drawn_row(entry, Sample(id=row.sample if row else ""), row)
         return await self.cases(row, entry, grader, sample)
 
     async def cases(
@@ -213,7 +213,7 @@ class AuditReader:
             return []
         own = dict.fromkeys(reply.data for reply in log.replies if reply.data)
         # A judgment says nothing about other outputs, unless it confirms a value of a vote.
-        is_value = row.judgment == "right" and any(reply.seat for reply in log.replies)
+        is_value = row.judgment == "right" and any(reply.sample_key for reply in log.replies)
         only_shown |= row.judgment is not None and not is_value
         outputs = [data for data in own if not only_shown or data == row.outputs[row.shown]]
         await grader.grade(row, entry, sample)

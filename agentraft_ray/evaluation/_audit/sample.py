@@ -269,7 +269,7 @@ class SampleStore:
             await asyncio.sleep(0)
         return {row.position: row for row in rows}
 
-    async def uncounted(self) -> set[int]:
+    async def uncounted_positions(self) -> set[int]:
         """Return the positions of the drawn rows from the first that has no label or answer."""
         rows = await self.rows((await self.sample()).positions)
         uncounted = set(rows)
@@ -311,17 +311,17 @@ class SampleStore:
             rows = await self.rows(positions)
             if sample.id != known.id:
                 raise InvalidConfig("Another process has drawn a sample. Repeat the command.")
-            before = _encoded(sample, rows)
+            before = _encode_fields(sample, rows)
             result = await work(sample, rows)
             for entry in await self._table.entries(positions):
                 if entry.is_erased:
                     rows.pop(entry.position, None)
-            transaction.writes.update(_encoded(sample, rows).items() - before.items())
+            transaction.writes.update(_encode_fields(sample, rows).items() - before.items())
             return result
 
         return await self._table.transact(write)
 
 
-def _encoded(sample: Sample, rows: dict[int, AuditRow]) -> dict[str, bytes]:
+def _encode_fields(sample: Sample, rows: dict[int, AuditRow]) -> dict[str, bytes]:
     fields = {audit_field(position): msgpack.encode(row) for position, row in rows.items()}
     return fields | {AUDIT_SAMPLE: msgpack.encode(sample)}

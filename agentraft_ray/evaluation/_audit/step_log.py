@@ -45,7 +45,7 @@ class StoredReply(NamedTuple):
     Attributes:
         data: The encoded output, or None if the sample raised or the output was not kept.
         version: The version of the pipeline that ran the step.
-        seat: For a sample, its `StepSpec.seat`.
+        sample_key: For a sample, its `StepSpec.sample_key`.
         source: For a sample, its `StepVersion.source`.
         key: For a usable sample, the digest of its key.
         verdict: The verdict, if it ended the step's automatic attempts.
@@ -57,7 +57,7 @@ class StoredReply(NamedTuple):
     attempt: int
     version: str
     trace: Trace
-    seat: tuple[str, int] | None = None
+    sample_key: tuple[str, int] | None = None
     source: str = ""
     key: bytes | None = None
     verdict: Certificate | None = None
@@ -241,7 +241,9 @@ class _Reader:
 
     def _sample(self, state: RunState, record: SampleRecorded) -> None:
         reply = self._reply(state, record)._replace(
-            seat=state.plan.step(self._step).seat(state.stage(self._step).number, record.sample),
+            sample_key=state.plan.step(self._step).sample_key(
+                state.stage(self._step).number, record.sample
+            ),
             source=record.source,
             key=record.key,
             cost=record.cost + self._reported.pop(record.sample, FREE),

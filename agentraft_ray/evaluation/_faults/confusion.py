@@ -13,7 +13,7 @@ from uuid import UUID
 
 from agentraft_ray.evaluation._faults.fault import FaultContext
 from agentraft_ray.evaluation._faults.parts import Part, parse_json, parts_of
-from agentraft_ray.evaluation._faults.prose import is_prose, shuffled
+from agentraft_ray.evaluation._faults.prose import is_prose, shuffled_copy
 
 __all__ = ["Confusion"]
 
@@ -61,7 +61,7 @@ class Confusion:
     def _similar(self, word: str) -> Iterator[str]:
         for level, shape in enumerate(_shapes(word)):
             found = (it for it, shapes in self._words.items() if shapes[level] == shape)
-            yield from shuffled((it for it in found if it != word), self._context.random)
+            yield from shuffled_copy((it for it in found if it != word), self._context.random)
 
     def __call__(self, part: Part, context: FaultContext) -> Iterator[Any]:
         value = part.value
@@ -72,10 +72,10 @@ class Confusion:
             keys = {*part.path[-1:], *(it.key for it in self._leaves if it.value == value)}
             same_field = (it.value for it in self._leaves if it.key in keys and not it.is_whole)
             others = dict.fromkeys(it for it in same_field if type(it) is kind and it != value)
-            yield from shuffled(others, context.random)
+            yield from shuffled_copy(others, context.random)
         text = str(value)
         parse = getattr(kind, "fromisoformat", kind)
-        for match in shuffled(_WORD.finditer(text), context.random):
+        for match in shuffled_copy(_WORD.finditer(text), context.random):
             for word in self._similar(match[0]):
                 with suppress(ValueError, ArithmeticError):
                     yield parse(text[: match.start()] + word + text[match.end() :])

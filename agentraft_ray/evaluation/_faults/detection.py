@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from agentraft_ray._engine.judging import verify_output
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
@@ -149,7 +149,7 @@ async def verdict_on(
                 step,
                 request,
                 "",
-                hosted.checked,
+                hosted.validate_verdict,
                 limits=limits,
             )
     except TimeoutError:
@@ -191,5 +191,5 @@ def _catch(verdict: VerificationResult, step: str) -> Catch:
     return Catch(
         plain_name(verdict.verifier),
         step,
-        abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS),
+        abbreviate(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS),
     )

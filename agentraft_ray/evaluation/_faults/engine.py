@@ -76,9 +76,9 @@ from agentraft_ray.evaluation._faults.rows import (
     Experiment,
     TaskResult,
     TaskStep,
-    packed,
+    pack,
     unconfirmed_text,
-    unpacked,
+    unpack,
 )
 from agentraft_ray.evaluation._faults.sandbox import Answer, NoVerifier, check_placement
 from agentraft_ray.evaluation._faults.scoring import Scorer, scorer_parameters
@@ -265,7 +265,7 @@ async def evaluate(
         pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
     independent = tool_names("independent_reads", independent_reads)
     experiment = Experiment(
-        compile=partial(_compiled, pipeline, run_budget, policy),
+        compile=partial(_compile, pipeline, run_budget, policy),
         faults=faults_named(faults),
         steps=None if steps is None else tool_names("steps", steps),
         mode=mode,
@@ -320,7 +320,7 @@ def _directly(work: Awaitable[Any]) -> Awaitable[Any]:
     return work
 
 
-def _compiled(
+def _compile(
     pipeline: Pipeline | Step | str, budget: Budget | None, policy: PipelineOptions
 ) -> CompiledPipeline:
     return wrap(pipeline, store="memory", budget=budget, **policy).compiled
@@ -577,7 +577,7 @@ class _Driver:
 
         def rows() -> Iterator[Task]:
             for index in indexes:
-                data = packed(case := case_at(index))
+                data = pack(case := case_at(index))
                 row_id = f"{job_prefix(case.task_id)}-{digest_of_parts(data).hex()[:24]}-{number}"
                 pending[row_id] = index
                 yield Task(f"Evaluate task {case.task_id}", {"case": data}, row_id)
@@ -599,7 +599,7 @@ class _Driver:
                 index = pending[row.id or ""]
                 if row.status == "failed":
                     yield index, TaskResult.unusable(case_at(index).task_id, row.reason)
-                elif (result := unpacked(row.output, TaskResult)).undeclared and self._confirm(
+                elif (result := unpack(row.output, TaskResult)).undeclared and self._confirm(
                     result.undeclared
                 ):
                     again.append(index)

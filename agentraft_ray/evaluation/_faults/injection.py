@@ -53,7 +53,7 @@ from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
+__all__ = ["Injection", "Safety", "TrialInterceptor", "replace_outermost", "without_verifiers"]
 
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
@@ -206,7 +206,11 @@ class TrialInterceptor:
                 continue
             # The world that an earlier step has built for itself may not exist in this run.
             with suppress(*([] if world and done.has_returned else [Exception])):
-                await (done.bound()() if is_async(done.function) else in_thread(done.bound()))
+                await (
+                    done.bind_arguments()()
+                    if is_async(done.function)
+                    else in_thread(done.bind_arguments())
+                )
 
     async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:
         """Repeat the simulated effects of a recorded call in a world that the step has built."""
@@ -216,7 +220,7 @@ class TrialInterceptor:
                 continue
             done.seen_by = ctx
             try:
-                await call.bridge.call(done.bound(), None)
+                await call.bridge.call(done.bind_arguments(), None)
             except Exception as error:  # noqa: BLE001 - a simulator may raise anything
                 if done.has_returned:
                     await self._reject_stub(call, f"a stub raised {brief(error)} only in a replay.")
@@ -246,7 +250,7 @@ class TrialInterceptor:
             ctx.add_cost(self.skipped_cost, is_extra=True)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
-    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+    def intercept_output(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
         """Return a step's output. In a child run, the fault changes it after the step's effects."""
         if ctx.run_id == self.run_id and not ctx.sample:
             self.first_outputs.setdefault(ctx.step_name, data)
@@ -450,9 +454,11 @@ class TrialInterceptor:
         data = CallOutcome.of(record).data
         # The result is an adapter's record, so replace the value inside that record.
         if record.details.view is not None:
-            changed = encode_output(grafted(decode_output(data), injection.before, injection.after))
+            changed = encode_output(
+                replace_outermost(decode_output(data), injection.before, injection.after)
+            )
             view = encode_view(
-                grafted(
+                replace_outermost(
                     traced_call(record, 0, is_repeat=False).result,
                     injection.before,
                     injection.after,
@@ -526,7 +532,7 @@ class TrialInterceptor:
                 seen_by=ctx,
             )
             self.simulated += [done] if self.simulates(trace.name) else []
-            value = await call.bridge.call(done.bound(), None)
+            value = await call.bridge.call(done.bind_arguments(), None)
             done.has_returned = True
         try:
             return Substitute(
@@ -591,7 +597,7 @@ def _error_of(disruption: Disruption, name: str) -> Exception:
             return InjectedError(f"{name} failed with an internal error")
 
 
-def grafted(record: Any, before: Any, after: Any) -> Any:
+def replace_outermost(record: Any, before: Any, after: Any) -> Any:
     """Replace the outermost occurrence of `before` in plain data, in place.
 
     Return the result, or `NOT_APPLICABLE` if `before` does not occur.

@@ -33,7 +33,7 @@ from agentraft_ray.evaluation._faults.parts import (
     parts_of,
     with_fields,
 )
-from agentraft_ray.evaluation._faults.prose import is_prose, shuffled
+from agentraft_ray.evaluation._faults.prose import is_prose, shuffled_copy
 from agentraft_ray.taxonomy import ErrorType
 
 __all__ = ["FAULTS", "OPTIONAL_FAULTS"]
@@ -104,7 +104,7 @@ class _Anywhere:
             parts = [part for part in parts_of(value) if ".".join(part.path) == context.argument]
         else:
             parts = [part for part in parts_of(value) if _COMMENTARY_KEYS.isdisjoint(part.path)]
-        for part, edit in shuffled(itertools.product(parts, self.edits), context.random):
+        for part, edit in shuffled_copy(itertools.product(parts, self.edits), context.random):
             for new in itertools.islice(edit(part, context), _MAX_TRIES):
                 try:
                     if new != part.value and (changed := part.put(new)) != value:
@@ -197,12 +197,12 @@ def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
     some value occurs more than once.
     """
     if isinstance(part.value, enum.Enum):
-        return shuffled(type(part.value), context.random)
+        return shuffled_copy(type(part.value), context.random)
     literals = [
         option for option in alternatives(part.hint) if typing.get_origin(option) is typing.Literal
     ]
     if literals:
-        return shuffled(
+        return shuffled_copy(
             (value for option in literals for value in typing.get_args(option)), context.random
         )
     if (
@@ -215,10 +215,10 @@ def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
         return ()
     seen = [label for label in _same_field_of_others(part, context) if not is_prose(label)]
     labels = sorted({label for label in seen if label.casefold() != part.value.casefold()})
-    return shuffled(labels, context.random) if len(set(seen)) < len(seen) else ()
+    return shuffled_copy(labels, context.random) if len(set(seen)) < len(seen) else ()
 
 
-def _borrowed(part: Part, context: FaultContext) -> Iterable[Any]:
+def _values_from_other_tasks(part: Part, context: FaultContext) -> Iterable[Any]:
     """Return short strings that other tasks have in this field, such as another order id."""
     if not _text(part) or is_prose(part.value):
         return ()
@@ -236,8 +236,8 @@ def _swap(part: Part, context: FaultContext) -> Iterator[Any]:
         for key, value in fields_of(part.value).items()
         if _shape(value) and key not in _COMMENTARY_KEYS
     }
-    keys = sorted(shuffled(fields, context.random), key=lambda key: _shape(fields[key]))
-    for first, second in shuffled(itertools.pairwise(keys), context.random):
+    keys = sorted(shuffled_copy(fields, context.random), key=lambda key: _shape(fields[key]))
+    for first, second in shuffled_copy(itertools.pairwise(keys), context.random):
         if _shape(fields[first]) == _shape(fields[second]):
             try:
                 yield with_fields(part.value, {first: fields[second], second: fields[first]})
@@ -292,7 +292,7 @@ def _items(part: Part) -> list[Any]:
 def _drop_item(part: Part, context: FaultContext) -> Iterator[Any]:
     yield from prose.drop_item(_text(part), context.random)
     items = _items(part)
-    for position in shuffled(range(len(items)), context.random):
+    for position in shuffled_copy(range(len(items)), context.random):
         yield type(part.value)(items[:position] + items[position + 1 :])
 
 
@@ -398,7 +398,9 @@ def _other_text(part: Part, context: FaultContext) -> Iterator[Any]:
 
 def _wrong_argument(value: Any, context: FaultContext) -> Any:
     """Make a plausible mistake, or else change any text, so that no text stays untested."""
-    found = _Anywhere((_number, _date, _id, _choice, _flip, _borrowed))(value, context)
+    found = _Anywhere((_number, _date, _id, _choice, _flip, _values_from_other_tasks))(
+        value, context
+    )
     return _Anywhere((_other_text,))(value, context) if found is NOT_APPLICABLE else found
 
 

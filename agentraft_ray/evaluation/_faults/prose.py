@@ -87,7 +87,7 @@ _SPARE_NAMES = (
 )
 
 
-def shuffled(items: Iterable[T], random: Random) -> list[T]:
+def shuffled_copy(items: Iterable[T], random: Random) -> list[T]:
     """Return the items in random order."""
     result = list(items)
     random.shuffle(result)
@@ -166,7 +166,7 @@ def change_number(text: str, random: Random) -> Iterator[str]:
 
     An estimate or a lower bound grows tenfold, because a small change would leave it true.
     """
-    for match in shuffled(_tokens(text, "number", "count"), random):
+    for match in shuffled_copy(_tokens(text, "number", "count"), random):
         before = text[max(0, match.start() - 20) : match.start()]
         is_estimate = _LOWER_BOUND.search(before)
         if _UPPER_BOUND.search(before):
@@ -186,7 +186,7 @@ def change_number(text: str, random: Random) -> Iterator[str]:
 
 def change_date(text: str, random: Random) -> Iterator[str]:
     """Change a date, a year, a weekday or a time of day to another valid one."""
-    for match in shuffled(_tokens(text, *_DATES), random):
+    for match in shuffled_copy(_tokens(text, *_DATES), random):
         if (new := _other_date(match[0], match.lastgroup, random)) is not None:
             yield _replace(match, new)
 
@@ -222,7 +222,7 @@ def day_shift(random: Random) -> dt.timedelta:
 
 def change_id(text: str, random: Random) -> Iterator[str]:
     """Change one character of an identifier, an email address or a URL, wherever it occurs."""
-    for match in shuffled(_tokens(text, "id", "address"), random):
+    for match in shuffled_copy(_tokens(text, "id", "address"), random):
         yield re.sub(
             rf"(?<!\w){re.escape(match[0])}(?!\w)",
             other_id(match[0], random).replace("\\", r"\\"),
@@ -243,7 +243,7 @@ def other_id(old: str, random: Random) -> str:
 
 def change_name(text: str, random: Random, known: Sequence[str]) -> Iterator[str]:
     """Replace a name, wherever it occurs, with one of the `known` names if possible."""
-    for old in shuffled(names(text), random):
+    for old in shuffled_copy(names(text), random):
         yield re.sub(
             rf"\b{re.escape(old)}\b",
             other_name(old, text, random, known).replace("\\", r"\\"),
@@ -279,7 +279,7 @@ def swap_values(text: str, random: Random) -> Iterator[str]:
         ):
             pairs.append((first, match))
         previous[kind] = match
-    for first, second in shuffled(pairs, random):
+    for first, second in shuffled_copy(pairs, random):
         yield (
             text[: first.start()]
             + second[0]
@@ -301,7 +301,7 @@ def _has_own_role(between: str) -> bool:
 
 def negate(text: str, random: Random) -> Iterator[str]:
     """Add or remove the negation of an English statement."""
-    for sentence in shuffled(statements(text), random):
+    for sentence in shuffled_copy(statements(text), random):
         if negative := _NEGATIVE.search(sentence[0]):
             positive = negative[1] or (
                 "will" if negative[0].lower().startswith("w") else negative[0][:3]
@@ -320,7 +320,7 @@ def negate(text: str, random: Random) -> Iterator[str]:
 def drop_item(text: str, random: Random) -> Iterator[str]:
     """Remove an item of a list, and close the gap in its numbering."""
     items = list(_BULLET.finditer(text))
-    for position in shuffled(range(len(items) if len(items) > 1 else 0), random):
+    for position in shuffled_copy(range(len(items) if len(items) > 1 else 0), random):
         item = items[position]
         rest = text[item.end() :]
         offset = item.end()
@@ -344,7 +344,7 @@ def drop_item(text: str, random: Random) -> Iterator[str]:
 def drop_section(text: str, random: Random) -> Iterator[str]:
     """Remove a paragraph, or else a sentence, that contains a fact stated nowhere else."""
     paragraphs = [match for match in re.finditer(r"(?:.+\n?)+\s*", text) if statements(match[0])]
-    for section in (*shuffled(paragraphs, random), *shuffled(statements(text), random)):
+    for section in (*shuffled_copy(paragraphs, random), *shuffled_copy(statements(text), random)):
         rest = (text[: section.start()] + text[section.end() :].lstrip(" ")).strip()
         if any(fact not in rest for fact in facts(section[0])) and statements(rest):
             yield rest
@@ -372,7 +372,7 @@ def insert_sentence(text: str, sentence: str, random: Random) -> str:
 
 def leave_placeholder(text: str, random: Random) -> Iterator[str]:
     """Replace a value with the placeholder of a template."""
-    for match in shuffled(_tokens(text, "number", "id", "name", *_DATES), random):
+    for match in shuffled_copy(_tokens(text, "number", "id", "name", *_DATES), random):
         word = "date" if match.lastgroup in _DATES else str(match.lastgroup)
         yield _replace(
             match,

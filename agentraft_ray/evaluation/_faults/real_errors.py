@@ -104,7 +104,7 @@ class ErrorReplay:
             kind = compiled.output_types[position % plan.width]
             if name not in given:
                 raise InvalidConfig(f"the history of the case lacks the step {name!r}.")
-            self._values[name] = _typed(given[name], kind)
+            self._values[name] = _decode_label(given[name], kind)
             self._outputs[name] = kind.encode(self._values[name], "stored")
 
     @property
@@ -199,7 +199,7 @@ class ErrorReplay:
         return next((effect.public_name for at, effect in recording.effects if at in exposed), "")
 
 
-def _typed(data: bytes, kind: OutputType) -> Any:
+def _decode_label(data: bytes, kind: OutputType) -> Any:
     """Return a labelled value in a step's type. No parser may change it a second time."""
     with suppress(OutputMismatch):
         return kind.decode(data, is_new=True)

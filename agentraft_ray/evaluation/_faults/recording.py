@@ -231,7 +231,7 @@ class Recording:
             fingerprint=plan.fingerprint,
             forked_from=(self.run_id, len(self.records)),
         )
-        records = [first, *(_certified(record, plan) for record in self.records[1:])]
+        records = [first, *(_update_certificate(record, plan) for record in self.records[1:])]
         certificates = (self.commit(step).certificate for step in range(plan.size))
         reverified = tuple(
             certificate.step
@@ -532,7 +532,7 @@ class Recording:
             check is not None and bool(check.rules) and not check.is_shadow
         )
 
-    def uncovered(self, step: int, *, enters_children: bool) -> Iterator[str]:
+    def describe_uncovered(self, step: int, *, enters_children: bool) -> Iterator[str]:
         """Describe the parts of a step in which no fault can be injected."""
         calls = [call for _, call in self._calls(step)]
         commit = self.commit(step)
@@ -541,7 +541,7 @@ class Recording:
             assert call.details is not None
             if enters_children and (child := self._child_of(call)):
                 for inner in range(child.plan.size):
-                    yield from child.uncovered(inner, enters_children=True)
+                    yield from child.describe_uncovered(inner, enters_children=True)
             elif call.details.kind == "child_run":
                 yield f"the child run {call.details.name}"
             elif call.kind == "call" and call.path in enclosing:
@@ -713,7 +713,7 @@ def _shape(plan: Plan) -> tuple[Any, ...]:
     return plan.spec.repeats, [(step.name, step.parents, step.version) for step in plan.spec.block]
 
 
-def _certified(record: Record, plan: Plan) -> Record:
+def _update_certificate(record: Record, plan: Plan) -> Record:
     certificate = getattr(record, "certificate", None)
     if certificate is None:
         return record

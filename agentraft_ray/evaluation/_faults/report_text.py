@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterator
 from difflib import SequenceMatcher
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.evaluation._faults.summary import (
@@ -71,7 +71,7 @@ def gaps_of(evaluation: Evaluation) -> Iterator[str]:
         yield "No trial was conclusive."
     elif evaluation.untested:
         yield (
-            f"No trial tested {abbreviated('; '.join(evaluation.untested), 1_000)}. Add faults "
+            f"No trial tested {abbreviate('; '.join(evaluation.untested), 1_000)}. Add faults "
             "that apply, sample more trials, or select other steps with steps= (--step)."
         )
 
@@ -267,7 +267,7 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
-    worse = abbreviated("; ".join(comparison.worse_places), 1_000)
+    worse = abbreviate("; ".join(comparison.worse_places), 1_000)
     lines = [
         f"Verdict: {comparison.verdict}.",
         *(

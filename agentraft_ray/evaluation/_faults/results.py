@@ -83,7 +83,7 @@ class Results:
             trials=self._trials,
             incomplete=incomplete,
             untested=tuple(sorted(self._coverage.parts - self._coverage.tested)),
-            warnings=(*self._warnings(), *notes, *(self._unused() if is_whole else ())),
+            warnings=(*self._warnings(), *notes, *(self._describe_unused() if is_whole else ())),
             forecast=forecast,
             real_errors=self._real_errors,
         )
@@ -120,37 +120,39 @@ class Results:
         if tools := coverage.tools.difference(experiment.safety.allowed or ()):
             yield (
                 "These tools are declared neither as effects nor as read-only, and have run: "
-                f"{_listed(tools)}."
+                f"{_format_names(tools)}."
             )
         if coverage.stale_rules:
             yield (
                 "These guard rules object to the stored runs' own effects, perhaps because the "
-                f"effects have already happened: {_listed(coverage.stale_rules)}. Trials in which "
-                "they object are inconclusive. Test them with tasks that have not run."
+                f"effects have already happened: {_format_names(coverage.stale_rules)}. "
+                "Trials in which they object are inconclusive. Test them with tasks that have not "
+                "run."
             )
         if experiment.faults and coverage.uncovered:
-            yield f"No faults were injected into {_listed(coverage.uncovered, '; ')}."
+            yield f"No faults were injected into {_format_names(coverage.uncovered, '; ')}."
 
-    def _unused(self) -> Iterator[str]:
+    def _describe_unused(self) -> Iterator[str]:
         experiment = self._experiment
         coverage = self._coverage
         if arguments := coverage.arguments - coverage.tested:
-            yield f"No trial changed these arguments: {_listed(arguments)}."
+            yield f"No trial changed these arguments: {_format_names(arguments)}."
         wanted = {
             fault.name
             for fault in experiment.faults
             if any(experiment.injects(fault, kind) for kind in fault.sites)
         }
         if omitted := {fault.name for fault in experiment.faults} - wanted:
-            yield f"The mode {experiment.mode!r} cannot test these faults: {_listed(omitted)}."
+            names = _format_names(omitted)
+            yield f"The mode {experiment.mode!r} cannot test these faults: {names}."
         if stubs := experiment.safety.stubs.keys() - coverage.stubs:
-            yield f"These stubs were never called: {_listed(stubs)}. Check their names."
+            yield f"These stubs were never called: {_format_names(stubs)}. Check their names."
         if unused := wanted - coverage.faults:
             reason = "found nothing to change"
             reason += " or were not sampled" if experiment.max_trials else ""
-            yield f"These faults {reason}, and were not tested: {_listed(unused)}."
+            yield f"These faults {reason}, and were not tested: {_format_names(unused)}."
 
 
-def _listed(names: Collection[str], separator: str = ", ") -> str:
+def _format_names(names: Collection[str], separator: str = ", ") -> str:
     more = [f"and {len(names) - _MAX_LISTED} more"] if len(names) > _MAX_LISTED else []
     return separator.join([*sorted(names)[:_MAX_LISTED], *more])

@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     StepCommitted,
     TaskRecord,
-    abbreviated,
+    abbreviate,
 )
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
@@ -28,7 +28,7 @@ from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.outputs import task_copy
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.checkpoint._log.traces import traced_call
 from agentraft_ray.errors import (
     InvalidConfig,
@@ -39,7 +39,12 @@ from agentraft_ray.errors import (
 from agentraft_ray.evaluation._faults.detection import Detector, guard_objections
 from agentraft_ray.evaluation._faults.excerpts import excerpt, excerpts
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Fault, FaultContext
-from agentraft_ray.evaluation._faults.injection import Injection, Safety, TrialInterceptor, grafted
+from agentraft_ray.evaluation._faults.injection import (
+    Injection,
+    Safety,
+    TrialInterceptor,
+    replace_outermost,
+)
 from agentraft_ray.evaluation._faults.parts import leaves_of
 from agentraft_ray.evaluation._faults.real_errors import ErrorReplay, WrongOutput
 from agentraft_ray.evaluation._faults.recording import Recording, Site
@@ -72,9 +77,9 @@ __all__ = [
     "Experiment",
     "TaskResult",
     "TaskStep",
-    "packed",
+    "pack",
     "unconfirmed_text",
-    "unpacked",
+    "unpack",
 ]
 
 T = TypeVar("T")
@@ -207,14 +212,14 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
         return cls(task_id, assessed=TaskResult.unusable(task_id, reason, status))
 
 
-def packed(value: Case | TaskResult) -> bytes:
+def pack(value: Case | TaskResult) -> bytes:
     """Return the stored form of a row's input or output. Trials compress well."""
     data = msgspec.msgpack.encode(value, order="deterministic")
     return zlib.compress(data, level=0 if len(data) < _MIN_COMPRESSED_BYTES else 1)
 
 
-def unpacked(data: bytes, kind: type[T]) -> T:
-    """Decode the result of `packed`."""
+def unpack(data: bytes, kind: type[T]) -> T:
+    """Decode the result of `pack`."""
     return msgspec.msgpack.decode(zlib.decompress(data), type=kind)
 
 
@@ -260,7 +265,7 @@ class TaskStep:
 
     async def __call__(self, ctx: StepContext) -> bytes:
         """Return the packed `TaskResult` of the case in the task's inputs."""
-        work = _Work(self._experiment, self._sandbox, ctx, unpacked(ctx.task.inputs["case"], Case))
+        work = _Work(self._experiment, self._sandbox, ctx, unpack(ctx.task.inputs["case"], Case))
         with evaluation_process():
             before = unseen_effects()
             result = await work.run()
@@ -268,7 +273,7 @@ class TaskStep:
             result.coverage.parts.add(
                 "an effect outside the evaluated run (start other pipelines with ctx.run)"
             )
-        return packed(result)
+        return pack(result)
 
 
 def _key(site: Site) -> str:
@@ -297,7 +302,9 @@ class _Work:
         except* Exception as errors:  # noqa: BLE001 - a scorer, stub or fault may raise anything
             error = errors.exceptions[0]
             reason = (
-                str(error) if result.undeclared else f"Its evaluation raised {described(error)}"
+                str(error)
+                if result.undeclared
+                else f"Its evaluation raised {describe_for_log(error)}"
             )
             result.trials = []
             result.clean = dataclasses.replace(
@@ -440,7 +447,7 @@ class _Work:
         repeats = experiment.controls if counts_passes or not skipped else 0
         controls = [await self._control(clean, judge) for _ in range(repeats)]
         unprotected = (
-            await self._unprotected(clean, judge)
+            await self._run_unprotected(clean, judge)
             if experiment.unprotected and judge.grades
             else None
         )
@@ -533,12 +540,14 @@ class _Work:
                 if call.arguments and (names is None or steps[position] in names):
                     yield from parts_at("actions", steps[position], call.name)
 
-    def _uncovered(self, clean: Recording) -> Iterator[str]:
+    def _describe_uncovered(self, clean: Recording) -> Iterator[str]:
         names = self._experiment.steps
         plan = self._compiled.plan
         steps = [step for step in range(plan.size) if names is None or plan.name(step) in names]
         for step in steps:
-            yield from clean.uncovered(step, enters_children=self._experiment.mode == "full")
+            yield from clean.describe_uncovered(
+                step, enters_children=self._experiment.mode == "full"
+            )
         for site in clean.sites if self._experiment.mode == "full" else ():
             if site.step in steps and site.kind in ("model_response", "tool_result"):
                 value = decode_output(clean.value(site))
@@ -583,7 +592,7 @@ class _Work:
             )
         )
 
-    async def _unprotected(
+    async def _run_unprotected(
         self, clean: Recording, judge: Judge
     ) -> Literal["right", "wrong", "stopped"]:
         run = self._note(
@@ -604,7 +613,7 @@ class _Work:
         coverage = result.coverage
         coverage.parts.update(self._parts(clean, candidates))
         coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
-        coverage.uncovered = set(self._uncovered(clean))
+        coverage.uncovered = set(self._describe_uncovered(clean))
         if experiment.max_trials:  # Otherwise, consecutive trials share their replayed part.
             Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
         remaining = iter(candidates)
@@ -842,14 +851,17 @@ def _can_occur(site: Site, before: Any, after: Any) -> bool:
     if call is None or call.details is None or call.details.view is None:
         return True
     assert call.output is not None
-    return grafted(decode_output(call.output.data or b""), before, after) is not NOT_APPLICABLE
+    return (
+        replace_outermost(decode_output(call.output.data or b""), before, after)
+        is not NOT_APPLICABLE
+    )
 
 
 def _why_unusable(run: SandboxRun) -> str:
     result = run.result
     if result.success:
         return ""
-    reason = abbreviated((result.error or result.status).rpartition("NonRetryableError: ")[2], 300)
+    reason = abbreviate((result.error or result.status).rpartition("NonRetryableError: ")[2], 300)
     if any(wait.kind == "answer" for wait in result.waits):
         return f"The clean run waits for an answer. Pass answer= or --answer. ({reason})"
     advice = (

@@ -21,7 +21,7 @@ from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.coordinator._coordinator import Coordinator
-from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.coordinator._wrap import create_coordinator
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.injection import TrialInterceptor, without_verifiers
 from agentraft_ray.evaluation._faults.recording import Recording, read_recording
@@ -147,7 +147,7 @@ class Sandbox:
 
     def _coordinator(self, interceptor: TrialInterceptor) -> Coordinator:
         store = InMemoryCheckpointStore(limits=Limits())
-        return coordinator_of(
+        return create_coordinator(
             self.compiled if interceptor.verifies else self._unverified,
             store,
             NoCipher(),

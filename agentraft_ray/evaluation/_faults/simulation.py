@@ -36,7 +36,7 @@ class SimulatedCall:
     seen_by: StepContext
     has_returned: bool = False
 
-    def bound(self) -> Callable[[], Any]:
+    def bind_arguments(self) -> Callable[[], Any]:
         """Return the function with its own copy of the arguments, which a world may keep."""
         return partial(self.function, **snapshot(self.arguments, {}))
 

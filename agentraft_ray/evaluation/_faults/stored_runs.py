@@ -23,7 +23,7 @@ from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._run_store import ERASED
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
-from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.coordinator._wrap import create_coordinator
 from agentraft_ray.errors import (
     FingerprintMismatch,
     InvalidConfig,
@@ -107,7 +107,7 @@ class StoredRuns:
     async def rows(self, batch: str, plan: Plan) -> AsyncIterator[Case]:
         """Yield a case for each row of a batch."""
 
-        async def listed() -> list[tuple[str, bytes | None]]:
+        async def list_rows() -> list[tuple[str, bytes | None]]:
             status = await AsyncBatch(self.client, batch).status()
             if status.state not in ("finished", "waiting"):
                 raise InvalidConfig(
@@ -122,7 +122,7 @@ class StoredRuns:
                 if not entry.is_gone and not entry.is_erased
             ]
 
-        for run_id, answer in await self.call(listed()):
+        for run_id, answer in await self.call(list_rows()):
             try:
                 yield await self.case(run_id, plan, answer)
             except (RunNotFound, RunExpired):
@@ -136,7 +136,7 @@ class StoredRuns:
         A replay replaces the first voter, so the outputs of other voters are left out.
         """
         # The audit needs the pipeline to grade the held rows. This coordinator never starts.
-        grader = coordinator_of(compiled, self.client.store, self.client.logs.cipher)
+        grader = create_coordinator(compiled, self.client.store, self.client.logs.cipher)
         for case in await self.call(Audit(grader, batch).cases()):
             if case.is_right:
                 continue

@@ -338,7 +338,7 @@ def _pass_k(clean: Iterable[CleanRun]) -> dict[int, float]:
     }
 
 
-def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+def _group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     groups = defaultdict(list)
     for item in items:
         groups[key(item)].append(item)
@@ -487,7 +487,7 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
             sum(earlier[trial.id] for trial in found),
             sum(is_silent(trial.verified) for trial in found),
         )
-        for key, found in _grouped(paired, lambda trial: (trial.step, trial.fault)).items()
+        for key, found in _group_by(paired, lambda trial: (trial.step, trial.fault)).items()
         if any(changes[trial.id] for trial in found)
     ]
     clean = list(_paired_clean_runs(baseline, current))

@@ -13,7 +13,7 @@ from agentraft_ray.batch._quality.trained_rows import TrainedRows, models_of
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.evaluation._measurement.error_table import table_scores
 from agentraft_ray.evaluation._measurement.groups import groups_of
-from agentraft_ray.evaluation._measurement.report import Label, Scored, VerifierReport, report_of
+from agentraft_ray.evaluation._measurement.report import Label, Scored, VerifierReport, build_report
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult, score_of
 from agentraft_ray.verifier._base import Verifier
@@ -91,7 +91,7 @@ async def measure_scores(
         baseline = Scored("FaithfulnessVerifier", list(map(score_of, verdicts)))
     else:
         baseline = await in_thread(table_scores, outputs, labels, fields)
-    report: VerifierReport = await in_thread(report_of, labels, scored, stopped, baseline)
+    report: VerifierReport = await in_thread(build_report, labels, scored, stopped, baseline)
     return report
 
 

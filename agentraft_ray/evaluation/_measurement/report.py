@@ -26,8 +26,8 @@ __all__ = [
     "Scored",
     "VerifierReport",
     "auroc",
+    "build_report",
     "check_plot",
-    "report_of",
 ]
 
 CHANCE = 0.5
@@ -156,7 +156,7 @@ def check_plot(path: Path) -> None:
         import matplotlib as mpl  # noqa: F401, PLC0415 - optional dependency
 
 
-def report_of(
+def build_report(
     labels: Sequence[Label], verifier: Scored, stopped: Sequence[bool], baseline: Scored
 ) -> VerifierReport:
     """Return the report for outputs with these labels, scores and verdicts."""

@@ -144,7 +144,7 @@ def class_data(
         )
     known = filter(None, map(class_of, declared) if declared else seen)
     names = ClassNames(known, field, is_closed=bool(declared))
-    training = _weighted(_examples(outputs, inputs, field, names))
+    training = _assign_weights(_examples(outputs, inputs, field, names))
     if test is not None:
         training = [replace(example, is_test=False) for example in training]
     data = ClassData(field, inputs, training + _examples(test or (), inputs, field, names))
@@ -214,7 +214,7 @@ def _has_one_value(output: Any) -> bool:
     return len(list(leaves(output))) == 1
 
 
-def _weighted(examples: Sequence[Example]) -> list[Example]:
+def _assign_weights(examples: Sequence[Example]) -> list[Example]:
     """Set the weights. The copies of a row share its weight and its labels."""
     copies = defaultdict(list)
     for at, example in enumerate(examples):

@@ -42,7 +42,7 @@ def train(job: TrainingJob, data: ClassData) -> Trained:
     classes = data.classes
     stopwatch = Stopwatch()
     tokenizer = Tokenizer((job.folder / "tokenizer.json").read_bytes())
-    encoded = [tokenizer.start_of(example.text, max_tokens) for example in examples]
+    encoded = [tokenizer.encode_start(example.text, max_tokens) for example in examples]
     if cut := sum(is_cut for _, is_cut in encoded):
         print(
             f"Warning: {cut:,} of {len(examples):,} inputs are cut after {max_tokens} tokens. "

@@ -36,7 +36,7 @@ class LabelledOutput(NamedTuple):
 
     Attributes:
         place: The file and line, or the run, for messages.
-        group: A key shared by outputs that must not test each other. `grouped` sets it.
+        group: A key shared by outputs that must not test each other. `assign_groups` sets it.
         id_column: The input that identifies the row in its batch, if known.
         is_sampled: Whether the row belongs to the uniform sample of all rows.
         is_graded: False if only the case's `answer` can show whether its output is right.
@@ -163,7 +163,7 @@ def row_keys(outputs: Sequence[LabelledOutput]) -> list[str]:
     return content_keys(tasks, {output.id_column for output in outputs})
 
 
-def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
+def assign_groups(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
     """Return the outputs with their groups."""
     groups = groups_of([one.case for one in outputs], {one.id_column for one in outputs})
     return [output._replace(group=group) for output, group in zip(outputs, groups, strict=True)]
@@ -182,7 +182,7 @@ def split(
     force: bool,
 ) -> OutputData:
     """Return the training and test outputs. A head is cheap enough for cross-validation."""
-    everything = grouped([*outputs, *(test or ())])
+    everything = assign_groups([*outputs, *(test or ())])
     training = everything[: len(outputs)]
     held_out = everything[len(outputs) :]
     seen = {output.group for output in training}

@@ -154,7 +154,7 @@ def choose_stage(
         basis = f"which has the fewest errors on {len(labelled):,} labelled rows"
         problem = "it adds errors at every threshold"
     else:
-        threshold = _certified(rows)
+        threshold = _lowest_certified_threshold(rows)
         basis = (
             f"at which at most {100 * _MAX_DIFFERING_SHARE:.0f} % of all rows differ from the "
             f"large model, with {100 * (1 - _RISK):.0f} % confidence"
@@ -208,7 +208,7 @@ def _with_fewest_errors(labelled: Sequence[_Row]) -> float | None:
     return best
 
 
-def _certified(rows: Sequence[_Row]) -> float | None:
+def _lowest_certified_threshold(rows: Sequence[_Row]) -> float | None:
     """Return the lowest threshold that passes the binomial test, or None.
 
     The differing rows only grow as the threshold falls, so the tests need no correction.

@@ -15,7 +15,7 @@ import torch
 import transformers
 import trl
 
-from agentraft_ray._serving.addresses.folders import manifest_of
+from agentraft_ray._serving.addresses.folders import build_manifest
 from agentraft_ray._serving.addresses.version import MANIFEST
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
@@ -110,7 +110,7 @@ def _name_base(job: TrainingJob) -> None:
         for name in base.model_files:
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             (copy / name).symlink_to(job.base_folder / name)
-        (copy / MANIFEST).write_bytes(msgspec.json.encode(manifest_of(copy, base.model_files)))
+        (copy / MANIFEST).write_bytes(msgspec.json.encode(build_manifest(copy, base.model_files)))
     config = peft.PeftConfig.from_pretrained(str(job.folder))
     config.base_model_name_or_path = address
     config.revision = base.revision or None

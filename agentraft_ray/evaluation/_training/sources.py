@@ -19,7 +19,7 @@ from agentraft_ray.evaluation._training.class_examples import ClassData, choose_
 from agentraft_ray.evaluation._training.dataset import (
     LabelledOutput,
     OutputData,
-    grouped,
+    assign_groups,
     of_step,
     read_outputs,
     split,
@@ -177,7 +177,7 @@ def training_data(sources: TrainingSources, settings: Settings) -> ClassData | O
     steps = sorted({output.case.request.step.name for output in outputs})
     if len(steps) > 1 and not settings.batches:
         raise InvalidConfig(f"--step must select one of {', '.join(steps)} for a classifier.")
-    everything = grouped([*outputs, *(test or ())])
+    everything = assign_groups([*outputs, *(test or ())])
     path = settings.field or sources.path
     return class_data(
         everything[: len(outputs)],

@@ -80,7 +80,7 @@ class BatchSample:
         head = await table.head()
         random_end = _end_of_read_keys(head)
         audit = SampleStore(table)
-        uncounted = await audit.uncounted()
+        uncounted = await audit.uncounted_positions()
         bar = ProgressLine()
         try:
             async for entries in table.scan():

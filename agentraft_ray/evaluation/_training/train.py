@@ -186,12 +186,12 @@ async def train_verifier(
     """
     settings = Settings(
         out=os.fspath(out),
-        batches=_listed(batch),
-        files=_listed(files),
+        batches=_to_name_list(batch),
+        files=_to_name_list(files),
         test=None if test is None else os.fspath(test),
         step=step,
         field=field,
-        inputs=_listed(inputs),
+        inputs=_to_name_list(inputs),
         method=method,
         model=folder_address(model) if isinstance(model, os.PathLike) else model,
         max_rows=max_rows,
@@ -215,7 +215,7 @@ async def train_verifier(
     return await train(settings, StoreAccess(connect, pipeline_of))
 
 
-def _listed(names: _Path | Sequence[_Path]) -> list[str]:
+def _to_name_list(names: _Path | Sequence[_Path]) -> list[str]:
     if not isinstance(names, str | os.PathLike | Sequence):
         raise InvalidConfig(f"batch, files and inputs must be names, got {type(names).__name__}.")
     several = [names] if isinstance(names, str | os.PathLike) else names
@@ -232,7 +232,7 @@ async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
     require_extra("Training a verifier", "lora" if method == "lora" else "train")
     async with _job(settings, method, destination) as job:
         trained: Trained = await in_thread(_fit, method, job, data)
-        result = await _measured(sources, data, trained)
+        result = await _measure_result(sources, data, trained)
         if result.objection and not settings.force:
             if method != "lora":  # An adapter's checkpoint lets --force save it without training.
                 await in_thread(destination.delete_checkpoints)
@@ -314,7 +314,7 @@ def _right_scores(scored: Sequence[tuple[LabelledOutput, float]]) -> list[float]
     return [score for output, score in scored if output.case.is_right]
 
 
-async def _measured(
+async def _measure_result(
     sources: TrainingSources, data: ClassData | OutputData, trained: Trained
 ) -> TrainingResult:
     tested, threshold_scores, basis = _evidence(data, trained.scores)

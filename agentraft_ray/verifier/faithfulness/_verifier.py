@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._values.content import leaves, structured
-from agentraft_ray._values.quoting import evidence_line, quoted
+from agentraft_ray._values.content import leaves, parse_if_json
+from agentraft_ray._values.quoting import evidence_line, quote_value
 from agentraft_ray.taxonomy import (
     ErrorType,
     VerdictKind,
@@ -19,8 +19,8 @@ from agentraft_ray.verifier._base import (
     is_empty,
     nonblocking,
     read_in_time,
-    rest_of,
     settable,
+    with_remaining_time,
 )
 from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._files import binary_files, unless_unread
@@ -103,13 +103,13 @@ class FaithfulnessVerifier(ThresholdVerifier):
         if not grounding.passed and not grounding.evidence:  # empty, too long, or an unread file
             return grounding.by(self.name)
         reading: _Reading | VerificationResult = await read_in_time(
-            self, rest_of(request, started), lambda: self._read(request, grounding)
+            self, with_remaining_time(request, started), lambda: self._read(request, grounding)
         )
         if isinstance(reading, VerificationResult):
             return reading
         if not reading.scored:
             if grounding.passed and all(
-                is_empty(leaf) for _, leaf in leaves(structured(request.output))
+                is_empty(leaf) for _, leaf in leaves(parse_if_json(request.output))
             ):
                 return VerificationResult.ok(
                     reasoning="the output makes no statement", verifier=self.name
@@ -133,7 +133,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
         score = output_score(risks)
         worst = risks.index(max(risks))
         text = reading.scored[worst].text
-        sentence = quoted(text, path=reading.paths[text], max_chars=_MAX_QUOTED_CHARS)
+        sentence = quote_value(text, path=reading.paths[text], max_chars=_MAX_QUOTED_CHARS)
         reasoning = f"score {score:.2f}; the least supported sentence is {sentence}"
         if reading.is_translation:
             reasoning += "; words were not compared, because the sources are in another language"

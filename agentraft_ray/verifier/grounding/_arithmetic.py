@@ -28,7 +28,7 @@ from agentraft_ray.verifier.grounding._expressions import (
 )
 from agentraft_ray.verifier.grounding._index import Row
 from agentraft_ray.verifier.grounding._mentions import ANY_UNIT, Mention
-from agentraft_ray.verifier.grounding._sources import Sources, last_digit, rounded_from
+from agentraft_ray.verifier.grounding._sources import Sources, last_digit, rounding_range
 from agentraft_ray.verifier.grounding._support import (
     Support,
     is_decrease,
@@ -512,7 +512,7 @@ def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: b
     A quotient may also be truncated, or be wrong after its fourth digit.
     """
     step = last_digit(written)
-    low, high = rounded_from(number, written)
+    low, high = rounding_range(number, written)
     if low <= value <= high or abs(value - written) <= step / 2:
         return True
     return not is_exact and (

@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.content import leaves, normalised, pieces, structured
+from agentraft_ray._values.content import leaves, normalize_text, parse_if_json, pieces
 from agentraft_ray._values.file import FILE_TYPES, as_file, is_text, read_text
 from agentraft_ray.verifier.grounding._mentions import (
     ANY_UNIT,
@@ -28,7 +28,7 @@ from agentraft_ray.verifier.grounding._mentions import (
     mentions,
     readable,
 )
-from agentraft_ray.verifier.grounding._support import counted_by
+from agentraft_ray.verifier.grounding._support import counted_noun
 from agentraft_ray.verifier.grounding._vocabulary import PERCENT, vocabulary
 
 __all__ = ["SHARE", "Index", "Row", "indexes_of", "is_number", "number_in_data", "words_of"]
@@ -87,11 +87,13 @@ _CAPITALISED = re.compile(r"(?<![^\W_])([^\W\d_a-z][^\W_]*)(?=( [^\W\d_a-z])?)")
 def words_of(text: str) -> list[str]:
     """Return the runs of letters and digits in a text, in lower case and without accents."""
     return [
-        word for _, piece in pieces(text) for word in _WORD.findall(_unaccented(piece).casefold())
+        word
+        for _, piece in pieces(text)
+        for word in _WORD.findall(_strip_accents(piece).casefold())
     ]
 
 
-def _unaccented(text: str) -> str:
+def _strip_accents(text: str) -> str:
     if text.isascii():
         return text
     # A symbol that NFKD turns into letters, such as the trade mark sign, must not extend a word.
@@ -150,7 +152,7 @@ class Index:
 
     @cached_property
     def _leaves(self) -> list[tuple[str, Any]]:
-        return list(_expanded(self._items))
+        return list(_expand_json_leaves(self._items))
 
     @cached_property
     def _texts(self) -> list[str]:
@@ -271,7 +273,7 @@ class Index:
     def counted(self) -> frozenset[str]:
         """The stems of the nouns that follow a number other than 1, as in "3 rooms"."""
         return frozenset(
-            counted_by(mention)
+            counted_noun(mention)
             for mention in self.mentions
             if mention.written - {1} and not mention.units
         ) - {""}
@@ -393,7 +395,7 @@ class Index:
     @cached_property
     def folded(self) -> str:
         """The text in lower case, with single spaces."""
-        return f" {normalised(self.text)} "
+        return f" {normalize_text(self.text)} "
 
     @cached_property
     def words(self) -> list[str]:
@@ -435,7 +437,7 @@ class Index:
         for word, follower in (
             pair
             for _, piece in pieces(self.text)
-            for pair in _CAPITALISED.findall(_unaccented(piece))
+            for pair in _CAPITALISED.findall(_strip_accents(piece))
         ):
             found.setdefault(word, set()).add(bool(follower))
         return found
@@ -464,14 +466,14 @@ def _is_unspaced(char: str) -> bool:
     return not char.isdigit() and char.upper() == char
 
 
-def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+def _expand_json_leaves(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yield the leaves, with JSON text replaced by the leaves of its data."""
     for path, leaf in items:
-        data = structured(leaf)
+        data = parse_if_json(leaf)
         if data is leaf:
             yield path, leaf
         else:
-            yield from _expanded(
+            yield from _expand_json_leaves(
                 [(f"{path}/{inner}", value) for inner, value in leaves(data, keys=True)]
             )
 

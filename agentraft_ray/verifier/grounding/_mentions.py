@@ -14,8 +14,8 @@ from decimal import Context, Decimal, localcontext
 from functools import lru_cache, wraps
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from agentraft_ray._values.content import composed, pieces
-from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, folded, size_of, vocabulary
+from agentraft_ray._values.content import pieces, to_nfc
+from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, fold_word, size_of, vocabulary
 
 __all__ = [
     "ANY_UNIT",
@@ -26,10 +26,10 @@ __all__ = [
     "Mention",
     "decimal_mark_of",
     "declared_scales",
+    "detect_language",
     "exact",
     "has_am_or_pm",
     "ignoring_decimal_errors",
-    "language_of",
     "mentions",
     "readable",
 ]
@@ -302,14 +302,14 @@ def exact(value: int | float | Decimal) -> Decimal:
     return Decimal(repr(value)) if isinstance(value, float) else Decimal(value)
 
 
-def language_of(text: str) -> str:
+def detect_language(text: str) -> str:
     """Return the most likely supported language of a text, or "" if it is unclear."""
-    return _language_of(text[:_SAMPLE_CHARS])
+    return _detect_language(text[:_SAMPLE_CHARS])
 
 
 # The result is cached, because this is called several times per verdict for the same text.
 @lru_cache(maxsize=256)
-def _language_of(text: str) -> str:
+def _detect_language(text: str) -> str:
     words = _LETTERS.findall(text.lower())
     counts = Counter(COMMON_WORDS[word] for word in words if word in COMMON_WORDS)
     return max(counts, key=counts.__getitem__, default="")
@@ -317,7 +317,7 @@ def _language_of(text: str) -> str:
 
 def decimal_mark_of(text: str) -> str:
     """Return the decimal separator of the text's language, or "" if it is unknown."""
-    return {"": "", "en": "."}.get(language_of(text), ",")
+    return {"": "", "en": "."}.get(detect_language(text), ",")
 
 
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925}
@@ -353,7 +353,7 @@ def readable(text: str) -> str:
 
     This covers LaTeX, HTML entities, minus signs, and Japanese years and amounts.
     """
-    text = composed(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
+    text = to_nfc(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
     if not text.isascii():
         text = _DASH_AS_MINUS.sub("\u2212", text)
         text = _THOUSANDS_AND_HUNDREDS.sub(r"\1\g<2>00", text)
@@ -373,7 +373,7 @@ def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
     """
     if " " not in text and not _DIGIT.search(text):
         return
-    language = language_of(text)
+    language = detect_language(text)
     for start, piece in pieces(text):
         yield from (
             mention._replace(start=start + mention.start) if start else mention
@@ -559,7 +559,7 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
     if found["pair"]:
         whole, part = (int(piece) for piece in stated.split("/"))
         days = _days(stated, year_first=False)
-        _, units, end = _counted(text, found.end(), frozenset(), language)
+        _, units, end = _read_size_and_units(text, found.end(), frozenset(), language)
         if 0 < whole < part <= _MAX_DENOMINATOR:
             return Mention(
                 text[start:end],
@@ -690,7 +690,9 @@ def _quantity(
     end = found.end()
     digits = found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
-    size, units, following = _counted(text, end, _currency_before(found, text), language)
+    size, units, following = _read_size_and_units(
+        text, end, _currency_before(found, text), language
+    )
     # Letters directly after the digits, as in "14C".
     if following == end and (rest := _CODE_AFTER.match(text, end)):
         return Mention(text[start : rest.end()], start, code=_compact(text[start : rest.end()]))
@@ -741,7 +743,7 @@ def _currency_before(found: re.Match[str], text: str) -> frozenset[str]:
     end = found.start("money") + len(money) if money else found.start()
     prefix = _CURRENCY_BEFORE.search(text, max(0, end - 6), end)
     units = vocabulary().units
-    known = (units.get(folded(prefix[1])) if prefix else None) or units.get(money, frozenset())
+    known = (units.get(fold_word(prefix[1])) if prefix else None) or units.get(money, frozenset())
     return frozenset(unit for unit in known if unit.isupper())
 
 
@@ -821,13 +823,13 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
     return None
 
 
-def _counted(
+def _read_size_and_units(
     text: str, end: int, units: frozenset[str], language: str
 ) -> tuple[Decimal, frozenset[str], int]:
     """Return the multiplier, the units and the end offset of the words after a number."""
     size = Decimal(1)
     while found := _SIZE_AFTER.match(text, end):
-        word = "MM" if found[2] == "mm" and units else _known(found[2], vocabulary().sizes)
+        word = "MM" if found[2] == "mm" and units else _word_if_known(found[2], vocabulary().sizes)
         if not word:
             break
         following = found.start(2) + len(word)
@@ -857,22 +859,22 @@ def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
     more = found[2].split()
     for count in range(len(more), -1, -1):
         phrase = " ".join((found[1], *more[:count]))
-        if folded(phrase) in units:
-            return units[folded(phrase)], found.start(1) + len(phrase)
-    word = _known(found[1].partition("/")[0].partition("-")[0], units)
+        if fold_word(phrase) in units:
+            return units[fold_word(phrase)], found.start(1) + len(phrase)
+    word = _word_if_known(found[1].partition("/")[0].partition("-")[0], units)
     return (
-        (units.get(folded(word)) or units[word.lower()], found.start(1) + len(word))
+        (units.get(fold_word(word)) or units[word.lower()], found.start(1) + len(word))
         if word
         else (frozenset(), end)
     )
 
 
-def _known(word: str, words: Mapping[str, Any]) -> str:
+def _word_if_known(word: str, words: Mapping[str, Any]) -> str:
     """Return `word` if it is in `words`, or else "".
 
     In a script without spaces, return the longest known prefix.
     """
-    if folded(word) in words or word.lower() in words:
+    if fold_word(word) in words or word.lower() in words:
         return word
     if word and UNCASED.match(word):
         return next(
@@ -923,5 +925,5 @@ def declared_scales(text: str) -> frozenset[Decimal]:
                 "migliaia": "K",
             }.get(word, word)
             is_distance = found["word"] == "miles" and not piece.startswith(" de", found.end())
-            scales.add(None if is_distance else size_of(word, language_of(text)))
+            scales.add(None if is_distance else size_of(word, detect_language(text)))
     return frozenset(scale for scale in scales if scale)

@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from agentraft_ray._values.content import pieces
 from agentraft_ray.verifier.grounding._index import Index, words_of
-from agentraft_ray.verifier.grounding._mentions import COMMON_WORDS, UNCASED, language_of
+from agentraft_ray.verifier.grounding._mentions import COMMON_WORDS, UNCASED, detect_language
 from agentraft_ray.verifier.grounding._sources import Sources
 from agentraft_ray.verifier.grounding._support import Support
-from agentraft_ray.verifier.grounding._vocabulary import folded, names_of_place, vocabulary
+from agentraft_ray.verifier.grounding._vocabulary import fold_word, names_of_place, vocabulary
 
 __all__ = [
     "has_name",
@@ -279,7 +279,7 @@ def _names(text: str) -> Iterator[_Name]:
     is_prose = len(text.split(None, _MIN_PROSE_WORDS)) > _MIN_PROSE_WORDS or text.rstrip().endswith(
         (".", "!", "?")
     )
-    is_german = is_prose and language_of(text) == "de"
+    is_german = is_prose and detect_language(text) == "de"
     run: list[re.Match[str]] = []
     opens = True
     end = 0
@@ -360,7 +360,7 @@ def _is_no_name(word: str) -> bool:
         or lower in words.weekdays
         or lower in words.languages
     )
-    if known or folded(word) in words.units or folded(word) in words.sizes:
+    if known or fold_word(word) in words.units or fold_word(word) in words.sizes:
         return True
     return word.isupper() or any(char.isdigit() for char in word)
 

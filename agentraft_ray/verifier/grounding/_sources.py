@@ -10,7 +10,7 @@ from decimal import Decimal
 from functools import cached_property
 from typing import Any
 
-from agentraft_ray._values.content import normalised
+from agentraft_ray._values.content import normalize_text
 from agentraft_ray.verifier.grounding._index import SHARE, Index, indexes_of, words_of
 from agentraft_ray.verifier.grounding._mentions import (
     ANY_UNIT,
@@ -22,7 +22,7 @@ from agentraft_ray.verifier.grounding._mentions import (
 )
 from agentraft_ray.verifier.grounding._support import (
     Support,
-    counted_by,
+    counted_noun,
     is_cell,
     sign_support,
     unit_support,
@@ -31,11 +31,11 @@ from agentraft_ray.verifier.grounding._vocabulary import (
     CURRENCIES,
     PERCENT,
     conversions,
-    folded,
+    fold_word,
     vocabulary,
 )
 
-__all__ = ["Sources", "last_digit", "rounded_from"]
+__all__ = ["Sources", "last_digit", "rounding_range"]
 
 _MAX_MOMENTS = 8
 # The limit on (date, duration) pairs. With more, too many dates would be explained by chance.
@@ -134,7 +134,7 @@ class Sources:
     def _amount_supports(
         self, claim: Mention, written: Decimal, scales: frozenset[Decimal]
     ) -> Iterator[Support]:
-        low, high = (bound * claim.size for bound in rounded_from(claim, written))
+        low, high = (bound * claim.size for bound in rounding_range(claim, written))
         yield from self._number_supports(claim, low, high)
         if PERCENT in claim.units:
             yield from self._number_supports(claim._replace(units=SHARE), low / 100, high / 100)
@@ -237,7 +237,7 @@ class Sources:
 
     def has_unit(self, word: str) -> bool:
         """Return whether the sources use the unit `word`, or no other unit of its kind."""
-        units = vocabulary().units.get(folded(word), frozenset())
+        units = vocabulary().units.get(fold_word(word), frozenset())
         stated = {unit for index in self.indexes for some in index.by_unit for unit in some}
         kinds = {_kind(unit) for unit in units}
         return (
@@ -249,7 +249,7 @@ class Sources:
 
         An example is "3 rooms" if the sources have "5 rooms" and no 3.
         """
-        noun = counted_by(number)
+        noun = counted_noun(number)
         return (
             bool(noun)
             and any(noun in index.counted for index in self.indexes)
@@ -266,7 +266,7 @@ class Sources:
 
     def has_phrase(self, text: str) -> bool:
         """Return whether the sources have a phrase, ignoring case, spaces and quote style."""
-        phrase = normalised(text)
+        phrase = normalize_text(text)
         return bool(phrase) and any(_has_words(phrase, index.folded) for index in self.indexes)
 
     def has_word(self, word: str) -> bool:
@@ -526,7 +526,7 @@ def _kind(unit: str) -> str:
     return "currency" if unit in CURRENCIES else unit.partition("-")[0]
 
 
-def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
+def rounding_range(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
     """Return the range of values that a written number may stand for.
 
     The range is a single value unless the number is marked as approximate or has a multiplier such

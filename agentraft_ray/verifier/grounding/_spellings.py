@@ -13,7 +13,7 @@ from decimal import Decimal
 
 from agentraft_ray.verifier.grounding._index import Index
 from agentraft_ray.verifier.grounding._mentions import decimal_mark_of, exact
-from agentraft_ray.verifier.grounding._vocabulary import folded, vocabulary
+from agentraft_ray.verifier.grounding._vocabulary import fold_word, vocabulary
 
 __all__ = ["is_spelled"]
 
@@ -100,7 +100,7 @@ def _is_amount(found: re.Match[str], *, is_negative: bool) -> bool:
     assert lead is not None
     outer, letters, inner = lead.groups()
     has_minus = bool(outer.strip("(") or inner) or found.string.startswith("-", found.end())
-    is_currency = any(map(str.isupper, vocabulary().units.get(folded(letters), ())))
+    is_currency = any(map(str.isupper, vocabulary().units.get(fold_word(letters), ())))
     return (
         (is_currency or "." in found[0] or "," in found[0])
         and letters not in ("v", "V")

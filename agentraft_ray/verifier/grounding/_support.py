@@ -7,11 +7,11 @@ from enum import IntEnum
 from itertools import takewhile
 
 from agentraft_ray.verifier.grounding._mentions import ANY_UNIT, COMMON_WORDS, Mention
-from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, PERCENT, folded, vocabulary
+from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, PERCENT, fold_word, vocabulary
 
 __all__ = [
     "Support",
-    "counted_by",
+    "counted_noun",
     "is_cell",
     "is_decrease",
     "is_rule_of_thumb",
@@ -80,7 +80,7 @@ def is_cell(number: Mention) -> bool:
     return not number.in_words and _CELL_END.match(number.after) is not None
 
 
-def counted_by(number: Mention) -> str:
+def counted_noun(number: Mention) -> str:
     """Return the stem of the noun that follows a number, or "" if there is none."""
     return next(map(_stem, _words_after(number)), "").removesuffix("e")
 
@@ -190,7 +190,7 @@ def _known_with_unknown(known: Mention, other: Mention) -> Support:
     words = _words_after(other)
     units = vocabulary().units
     # The unit may follow an adjective, as in "5 business days".
-    if not words or any(units.get(folded(word), frozenset()) & known.units for word in words):
+    if not words or any(units.get(fold_word(word), frozenset()) & known.units for word in words):
         return Support.FULL
     if len(words[0]) == 1:  # A single letter after a number is a unit, as in "98.9 F".
         return (
@@ -253,7 +253,7 @@ def _stem(word: str) -> str:
 def _denominator(number: Mention) -> frozenset[str]:
     found = _PER.match(number.after)
     return (
-        vocabulary().units.get(folded(found[1] or _PERIODS.get(found[2], "")), frozenset())
+        vocabulary().units.get(fold_word(found[1] or _PERIODS.get(found[2], "")), frozenset())
         if found
         else frozenset()
     )

@@ -15,17 +15,17 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.content import composed, leaves, pieces, structured
+from agentraft_ray._values.content import leaves, parse_if_json, pieces, to_nfc
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray._values.quoting import escaped, evidence_line, listing, quoted
+from agentraft_ray._values.quoting import escape_path, evidence_line, listing, quote_value
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.verifier._base import (
     Verifier,
     VerifyInput,
-    answer_of,
+    call_on_loop,
     empty_rejection,
     is_long,
     nonblocking,
@@ -111,12 +111,12 @@ class _Finding(NamedTuple):
     @property
     def at(self) -> str:
         line = f"line {self.text.count(chr(10), 0, self.start) + 1}" if "\n" in self.text else ""
-        return " ".join(part for part in (escaped(self.path), line) if part)
+        return " ".join(part for part in (escape_path(self.path), line) if part)
 
     @property
     def value(self) -> str:
         start = self.text.find(self.what, self.start)  # a number in words has no exact position
-        return quoted(self.what, path=self.path, text=self.text, start=max(start, self.start))
+        return quote_value(self.what, path=self.path, text=self.text, start=max(start, self.start))
 
     def __str__(self) -> str:
         notes = [self.at, _MISPLACED if self.kind == _MISPLACED else ""]
@@ -168,8 +168,8 @@ class GroundingVerifier(Verifier):
         version: str = "",
     ) -> None:
         require_extra("GroundingVerifier", "grounding")
-        self._sources: Given = given_to if sources is None else _kept(sources)
-        self._allow = _kept(allow)
+        self._sources: Given = given_to if sources is None else _freeze_sources(sources)
+        self._allow = _freeze_sources(allow)
         self._slots = dict(slots or {})
         self._checks = {
             "number": numbers,
@@ -217,7 +217,7 @@ class GroundingVerifier(Verifier):
         """Look up the output's values, names and quotations in the sources."""
         if request.is_unexpectedly_empty:
             return empty_rejection(self.name)
-        output = structured(request.output)
+        output = parse_if_json(request.output)
         if isinstance(output, str) and self._has_unread_slots(output):
             return VerificationResult.fail(
                 ErrorType.FORMAT,
@@ -226,8 +226,8 @@ class GroundingVerifier(Verifier):
                 verifier=self.name,
             )
         given = [
-            *await _resolved(self._sources, request),
-            *await _resolved(self._allow, request),
+            *await _resolve_sources(self._sources, request),
+            *await _resolve_sources(self._allow, request),
             *_scale(request),
         ]
         is_quick = not is_long([output, *given]) and vocabulary.cache_info().currsize
@@ -355,7 +355,7 @@ class GroundingVerifier(Verifier):
         given = (
             _at(slot_source, request)
             if isinstance(slot_source, str)
-            else await answer_of(slot_source, request)
+            else await call_on_loop(slot_source, request)
         )
         wrong = (
             await in_thread(_not_repeated, stated, given)
@@ -523,7 +523,7 @@ def _claims_in_text(
         )
 
 
-def _kept(given: Given) -> Given:
+def _freeze_sources(given: Given) -> Given:
     # Copy iterables, because a generator would be exhausted after one verdict. A string is a single
     # source.
     if callable(given):
@@ -531,8 +531,8 @@ def _kept(given: Given) -> Given:
     return (given,) if isinstance(given, (str, bytes, File, Mapping)) else tuple(given)
 
 
-async def _resolved(given: Given, request: VerifyInput) -> list[Any]:
-    found = await answer_of(given, request) if callable(given) else given
+async def _resolve_sources(given: Given, request: VerifyInput) -> list[Any]:
+    found = await call_on_loop(given, request) if callable(given) else given
     if isinstance(found, (str, bytes, Mapping)) or not isinstance(found, Iterable):
         return [found]
     return list(found)
@@ -572,7 +572,7 @@ def _repeats(leaf: Any, slot: Sources) -> bool:
         return True
     if isinstance(leaf, (int, float, Decimal)):
         return slot.has_whole(exact(leaf))
-    text = composed(str(leaf))
+    text = to_nfc(str(leaf))
     stated = next(mentions(text), None)
     if stated is not None and stated.values and stated.text == text.strip():
         return any(slot.has_whole(value) for value in stated.values)

@@ -22,7 +22,7 @@ __all__ = [
     "POINTS",
     "Vocabulary",
     "conversions",
-    "folded",
+    "fold_word",
     "names_of_place",
     "size_of",
     "vocabulary",
@@ -57,7 +57,7 @@ CENT = "currency-cent"
 
 
 class Vocabulary(NamedTuple):
-    """Lookup tables from words, normalized by `folded`, to their meanings.
+    """Lookup tables from words, normalized by `fold_word`, to their meanings.
 
     Units use CLDR names, and currencies use ISO 4217 codes.
     """
@@ -72,7 +72,7 @@ class Vocabulary(NamedTuple):
     languages: frozenset[str]
 
 
-def folded(word: str) -> str:
+def fold_word(word: str) -> str:
     """Normalize a word for lookup in the vocabulary.
 
     Words of up to three letters keep their case, because MW is not mW. Longer words are converted
@@ -87,7 +87,7 @@ def size_of(word: str, language: str = "") -> Decimal | None:
     if exponent := _LOCAL_SIZES.get(language, {}).get(word.lower()):
         return Decimal(10) ** exponent
     sizes = vocabulary().sizes
-    return sizes.get(folded(word)) or sizes.get(word.lower())
+    return sizes.get(fold_word(word)) or sizes.get(word.lower())
 
 
 def _load_once(load: Callable[[], _T]) -> _lru_cache_wrapper[_T]:

@@ -163,7 +163,7 @@ def _parse_objects(
         try:
             value, is_json = _read(text)
         except ValueError as problem:
-            if _VERDICT_WORD.search(_unescaped(text)):
+            if _VERDICT_WORD.search(_unescape_ascii(text)):
                 return ParseFailure(f"the verdict object is not valid: {problem}", malformed=True)
             continue
         found += [
@@ -197,12 +197,14 @@ def _answer(reply: str) -> str | None:
 
     Verdicts that the model only considers while reasoning do not count.
     """
-    return without_reasoning(reply, has_answer=lambda text: _VERDICT_KEY.search(_unescaped(text)))
+    return without_reasoning(
+        reply, has_answer=lambda text: _VERDICT_KEY.search(_unescape_ascii(text))
+    )
 
 
 def _rejection_in_words(text: str) -> Judgement | None:
     """Return a rejection stated in prose, if it names an error type without hedging."""
-    text = _unescaped(text)
+    text = _unescape_ascii(text)
     named = [
         found[1] for pattern in (_REJECTING_PROSE, _NAMED_CLASS) for found in pattern.finditer(text)
     ]
@@ -258,18 +260,18 @@ def _read(text: str) -> tuple[Any, bool]:
     except ValueError:
         if len(text) > _MAX_REPAIRED_CHARS or not _VERDICT_WORD.search(text):
             raise
-        return strict_json(_TOKEN.sub(_repaired, text)), False
+        return strict_json(_TOKEN.sub(_repair_token, text)), False
 
 
-def _repaired(token: re.Match[str]) -> str:
+def _repair_token(token: re.Match[str]) -> str:
     """Return the JSON form of a token. Comments and trailing commas are removed."""
     if token["word"]:
         return _WORDS[token["word"]]
     quoted = token["double"] or token["single"]
-    return f'"{_IN_STRING.sub(_escaped, quoted[1:-1])}"' if quoted else ""
+    return f'"{_IN_STRING.sub(_escape_match, quoted[1:-1])}"' if quoted else ""
 
 
-def _escaped(found: re.Match[str]) -> str:
+def _escape_match(found: re.Match[str]) -> str:
     char = found[1]
     if char is None:  # a line break, a tab, or a double quote in a single-quoted string
         return json.dumps(found[0])[1:-1]
@@ -368,7 +370,7 @@ def _contradiction_of_pass(
     """
     before = _prose(answer[: found.start])
     after = _prose(answer[found.end :])
-    text = _unescaped(answer)
+    text = _unescape_ascii(answer)
     if sum(1 for _ in _VERDICT_KEY.finditer(text)) != 1 or _REJECTING_PROSE.search(text):
         return ParseFailure(
             "the reply passes the output but appears to contain a second verdict", malformed=True
@@ -408,7 +410,7 @@ def _prose(text: str) -> str:
     return re.sub(r"```(?:\w{1,10}\b)?", "", text).strip(" \t\r\n[]*`.,")
 
 
-def _unescaped(text: str) -> str:
+def _unescape_ascii(text: str) -> str:
     return _ESCAPED_ASCII.sub(lambda found: chr(int(found.group(1), 16)), text)
 
 

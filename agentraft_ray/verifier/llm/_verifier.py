@@ -34,10 +34,10 @@ from agentraft_ray._providers import (
     without_secrets,
 )
 from agentraft_ray._providers.api_keys import ApiKey
-from agentraft_ray._providers.attachments import Content, attached_tokens, joined, text_in
+from agentraft_ray._providers.attachments import Content, attached_tokens, join_contents, text_in
 from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
-from agentraft_ray._providers.context_window import truncation_of
+from agentraft_ray._providers.context_window import detect_truncation
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import is_batch, model_names
 from agentraft_ray._providers.options import RequestOptions, thinking_budget, version_of
@@ -49,12 +49,12 @@ from agentraft_ray._providers.whole_reply import request_whole_reply
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
-from agentraft_ray._util.tracebacks import described
+from agentraft_ray._util.tracebacks import describe_exception
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import files_in, render, texts_in, windows
 from agentraft_ray._values.enum_names import describe_enums_in
 from agentraft_ray._values.file import File
-from agentraft_ray._values.quoting import evidence_line, quoted
+from agentraft_ray._values.quoting import evidence_line, quote_value
 from agentraft_ray.errors import (
     AgentRaftError,
     BudgetExhausted,
@@ -80,11 +80,11 @@ from agentraft_ray.verifier._base import (
     Spending,
     Verifier,
     VerifyInput,
+    abstain_or_fault,
     empty_rejection,
     nonblocking,
     settable,
     time_limit_s,
-    undecided,
 )
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
@@ -378,7 +378,7 @@ class LLMVerifier(ThresholdVerifier):
             if self._complete_fn is not None:
                 return abstention([file for _, file in sources.files], self.name)
             loader = loop_connections().files[self._config.traits_key]
-            async with loader.loaded(self._config, attached_files(sources)) as attached:
+            async with loader.open_content(self._config, attached_files(sources)) as attached:
                 return await self._verify_windows(request, sources, parts, attached, started)
         except (InvalidFile, FileUnavailable, MissingExtra) as error:
             return VerificationResult.abstain(str(error)[:MAX_HINT_CHARS], verifier=self.name)
@@ -417,7 +417,9 @@ class LLMVerifier(ThresholdVerifier):
                 notes = (f"not shown to the model: {context.left_out} ({limit})",)
             left_s = self._time_left(request, started)
             judgement = await self._judge(
-                joined(user_prompt(context, part, number, len(parts)), attached), left_s, spending
+                join_contents(user_prompt(context, part, number, len(parts)), attached),
+                left_s,
+                spending,
             )
             if (
                 isinstance(judgement, VerifierFault)
@@ -486,7 +488,7 @@ class LLMVerifier(ThresholdVerifier):
                 and reply.stop is not StopReason.TOO_LONG
                 and self._complete_fn is None
             ):
-                reply = await truncation_of(config, self._system, user, reply, probe) or reply
+                reply = await detect_truncation(config, self._system, user, reply, probe) or reply
         except BudgetExhausted as short:
             return short
         if isinstance(reply, VerifierFault):
@@ -557,7 +559,7 @@ class LLMVerifier(ThresholdVerifier):
                 if model_fault(problem) is not None:
                     return fault_of(problem, self._source)
                 return VerifierFault(
-                    FaultKind.OTHER, described(problem, _MAX_REASON_CHARS), self._source
+                    FaultKind.OTHER, describe_exception(problem, _MAX_REASON_CHARS), self._source
                 )
             call.cost = billing.cost(reply, prompt)
         return reply
@@ -603,7 +605,7 @@ class LLMVerifier(ThresholdVerifier):
                 str(judgement), short_of=judgement.fields["resource"], **facts
             )
         if isinstance(judgement, VerifierFault):
-            return undecided(judgement, "the model gave no verdict", **facts)
+            return abstain_or_fault(judgement, "the model gave no verdict", **facts)
         if isinstance(judgement, ParseFailure):
             # A reply without a verdict is marked INCOMPLETE. It is still a verifier fault, so it
             # does not use up the step's retries.
@@ -629,7 +631,7 @@ class LLMVerifier(ThresholdVerifier):
             )
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
-                hint=_cut(judgement.hint),
+                hint=_truncate_hint(judgement.hint),
                 reasoning=reasoning[:MAX_HINT_CHARS],
                 **facts,
             )
@@ -638,7 +640,7 @@ class LLMVerifier(ThresholdVerifier):
         facts.setdefault("score", (1.0 + judgement.confidence) / 2)
         return VerificationResult.fail(
             judgement.error_type,
-            hint=_cut(judgement.hint or judgement.reasoning),
+            hint=_truncate_hint(judgement.hint or judgement.reasoning),
             reasoning=judgement.reasoning[:MAX_HINT_CHARS],
             **facts,
         )
@@ -679,14 +681,14 @@ def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
     """Return evidence for each part of the output that the model's hint quotes."""
     phrases = _IN_QUOTES.findall(judgement.hint or "") if isinstance(judgement, Judgement) else []
     values = (
-        quoted(phrase, text=output, start=output.index(phrase))
+        quote_value(phrase, text=output, start=output.index(phrase))
         for phrase in dict.fromkeys(phrases)
         if phrase in output
     )
     return tuple(evidence_line("named by the model", value) for value in values)[:MAX_EVIDENCE]
 
 
-def _cut(hint: str | None) -> str | None:
+def _truncate_hint(hint: str | None) -> str | None:
     return hint[:MAX_HINT_CHARS] if hint else None
 
 

@@ -11,7 +11,11 @@ from typing import Any, NamedTuple
 from cachetools import LRUCache, cached
 
 from agentraft_ray._serving.encoders.classifier import Classifier, read_config
-from agentraft_ray._serving.encoders.loaded import MAX_CACHED_MODELS, classifier_of, tokenizer_of
+from agentraft_ray._serving.encoders.loaded import (
+    MAX_CACHED_MODELS,
+    load_classifier,
+    load_tokenizer,
+)
 from agentraft_ray._serving.model_files import TRAINING_RECORD, ModelFiles
 from agentraft_ray._serving.served_model import ServedModel
 from agentraft_ray._serving.settings import (
@@ -35,11 +39,11 @@ from agentraft_ray.taxonomy import (
 )
 from agentraft_ray.verifier._base import (
     VerifyInput,
+    abstain_or_fault,
     empty_rejection,
     nonblocking,
     settable,
     time_limit_s,
-    undecided,
 )
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import PASS, JudgeSources
@@ -220,7 +224,7 @@ class ModelVerifier(ThresholdVerifier):
             return VerificationResult.abstain(row, score=MAX_SCORE)
         answer = await score([row.tokens])
         if isinstance(answer, VerifierFault):
-            return undecided(answer, "the model gave no verdict")
+            return abstain_or_fault(answer, "the model gave no verdict")
         doubt = row.classifier.doubt(answer.probabilities[0], row.key, row.output)
         facts: dict[str, Any] = {"score": doubt.score, "prompt": self._prompt_of(answer)}
         if row.is_cut:
@@ -241,7 +245,7 @@ class ModelVerifier(ThresholdVerifier):
 
     def _read_row(self, request: VerifyInput) -> _ClassRow | str:
         """Return the classifier's view of a request, or the reason for an abstention."""
-        classifier = classifier_of(self._model.files)
+        classifier = load_classifier(self._model.files)
         field = classifier.config.field
         inputs = classifier.config.inputs
         values = named_values(request, inputs.names)
@@ -254,7 +258,7 @@ class ModelVerifier(ThresholdVerifier):
             return f"the output has no class in {field!r}" if field else "the output is not a class"
         if flaw := inputs.flaw(values):
             return flaw
-        tokens, is_cut = tokenizer_of(self._model.files).start_of(
+        tokens, is_cut = load_tokenizer(self._model.files).encode_start(
             inputs.text(values), self._settings.max_prompt_tokens
         )
         return _ClassRow(classifier, output, inputs.key(values), tokens, is_cut)
@@ -280,7 +284,7 @@ class ModelVerifier(ThresholdVerifier):
             if isinstance(answer, Scores) or answer.kind is not FaultKind.TOO_LONG:
                 break
         if isinstance(answer, VerifierFault):
-            verdict = undecided(answer, "the model gave no verdict", evidence=notes)
+            verdict = abstain_or_fault(answer, "the model gave no verdict", evidence=notes)
             # The request for another output of this row would probably end the server too.
             return replace(verdict, is_retryable=answer.kind is not FaultKind.CRASHED)
         verdict = self._verdict(self._worst_window(answer), len(answer.probabilities), notes)
@@ -294,7 +298,7 @@ class ModelVerifier(ThresholdVerifier):
             if self._settings.mode != "head":
                 yield texts, left_out
                 continue
-            windows = list(map(tokenizer_of(self._model.files).encode, texts))
+            windows = list(map(load_tokenizer(self._model.files).encode, texts))
             if all(len(window) <= self._settings.max_prompt_tokens for window in windows):
                 yield windows, left_out
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.numbered_lines import numbered_lines
-from agentraft_ray._values.content import structured
+from agentraft_ray._values.content import parse_if_json
 from agentraft_ray.trace import TracedCall
 
 __all__ = ["BadLine", "Chat", "read_chats", "trace_of_chat"]
@@ -158,7 +158,7 @@ def _requests(message: Mapping[str, Any], number: int) -> list[tuple[Any, Traced
             raise ValueError(  # noqa: TRY004
                 f'the tool calls of message {number} must each have a "function" with a "name"'
             )
-        arguments = structured(function.get("arguments") or {})
+        arguments = parse_if_json(function.get("arguments") or {})
         call = TracedCall(kind="tool", name=function["name"], status="unknown")
         if isinstance(arguments, dict):
             found.append((request.get("id"), replace(call, arguments=arguments)))
@@ -177,7 +177,7 @@ def _answered(call: TracedCall, message: Mapping[str, Any]) -> TracedCall:
         return call
     if message.get("error") or message.get("is_error"):
         return replace(call, status="failed", error=_text(message))
-    return replace(call, status="succeeded", result=structured(_text(message)))
+    return replace(call, status="succeeded", result=parse_if_json(_text(message)))
 
 
 def _text(message: Mapping[str, Any]) -> str:

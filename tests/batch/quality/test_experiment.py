@@ -456,7 +456,7 @@ async def test_experiment_reads_the_files_of_a_folder(
 
         # Without the input, an edited or deleted file must not count against the new version.
         (folder / "a.pdf").unlink()
-        pages.content_of.cache_clear()  # As in another process.
+        pages.read_content.cache_clear()  # As in another process.
         found = await batch("Classify it: {file}", None).experiment()
         assert (found.old.shipped, found.new.shipped, found.new.failed) == (1, 1, 0)
 

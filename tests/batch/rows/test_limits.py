@@ -20,7 +20,7 @@ from agentraft_ray import (
     Task,
     VerificationResult,
 )
-from agentraft_ray._engine.window import undecided
+from agentraft_ray._engine.window import find_undecided_runs
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.table import Head
 from agentraft_ray.errors import InvalidConfig
@@ -249,11 +249,13 @@ async def test_blocked_row_is_released_after_other_process_retries_it(
         if not tries:
             tries.append(asyncio.create_task(other.resume(run_ids[0])))
             await until(lambda: store.table.runs[run_ids[0]].status == "open")
-        found = await undecided(store, run_ids)
+        found = await find_undecided_runs(store, run_ids)
         is_checked.set()
         return found
 
-    monkeypatch.setattr("agentraft_ray.batch._running.driver.undecided", undecided_during_a_try)
+    monkeypatch.setattr(
+        "agentraft_ray.batch._running.driver.find_undecided_runs", undecided_during_a_try
+    )
     limits = Limits(_verifier_retry_delay_s=0, verifier_park_retry_s=3600)
     first, other = (
         coordinator_of(

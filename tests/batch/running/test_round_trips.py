@@ -85,7 +85,7 @@ async def test_results_and_notifications_agree_with_the_log() -> None:
             outcome = await read_outcome(client, table.run_id(entry))
             assert applied(entry, outcome, await table.head(), entry) == entry
             sent = messages.encode(
-                messages.outcome_of(await client.logs.fold(table.run_id(entry)), entry.output)
+                messages.build_outcome(await client.logs.fold(table.run_id(entry)), entry.output)
             )
             assert (
                 messages.result_of(messages.decode(sent, messages.Outcome), None, [], 0).totals

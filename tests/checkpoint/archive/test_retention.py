@@ -255,7 +255,7 @@ async def test_sweep_postpones_a_run_that_it_cannot_delete(
     server: TestServer, open_store: Open, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
     store = open_store(600)
-    store.retention = store.retention._replace(log_s=0).held_by("gone")
+    store.retention = store.retention._replace(log_s=0).with_holder("gone")
     run, delete_run = await create_run(store), store.delete_run
     await run.write(b"end", status="finished", outcome="failed")
     await store.schedule_sweeps({run.run_id: 0})

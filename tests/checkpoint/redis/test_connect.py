@@ -561,11 +561,11 @@ def test_durability_setting_is_parsed_or_rejected() -> None:
 
 
 def test_durability_barrier_builds_wait_command_and_checks_reply() -> None:
-    assert (Barrier().arguments(9), Barrier().kept(None)) == ((), True)
+    assert (Barrier().arguments(9), Barrier().is_confirmed_by(None)) == ((), True)
     assert Barrier("WAIT", 2).arguments(9) == ("WAIT", 2, 9)
-    assert [Barrier("WAIT", 2).kept(count) for count in (1, 2, 3)] == [False, True, True]
+    assert [Barrier("WAIT", 2).is_confirmed_by(count) for count in (1, 2, 3)] == [False, True, True]
     assert Barrier("WAITAOF").arguments(9) == ("WAITAOF", 1, 0, 9)
-    assert [Barrier("WAITAOF", 1).kept(reply) for reply in ([0, 1], [1, 0], [1, 1])] == [
+    assert [Barrier("WAITAOF", 1).is_confirmed_by(reply) for reply in ([0, 1], [1, 0], [1, 1])] == [
         False,
         False,
         True,
@@ -642,7 +642,7 @@ async def test_waitaof_barrier_is_used_when_server_syncs_later(
     else:
         assert barrier == Barrier("WAITAOF")
         await client.set("a", 1)
-        assert barrier.kept(await client.execute_command(*barrier.arguments(3_000)))
+        assert barrier.is_confirmed_by(await client.execute_command(*barrier.arguments(3_000)))
     await client.aclose()
 
 
@@ -659,7 +659,7 @@ async def test_replicated_durability_requires_primary_with_replicas(
     barrier = await verify_durability(client, "replicated(1)")
     assert barrier == Barrier("WAIT", 1)
     await client.set("a", 1)
-    assert barrier.kept(await client.execute_command(*barrier.arguments(5_000)))
+    assert barrier.is_confirmed_by(await client.execute_command(*barrier.arguments(5_000)))
     with pytest.raises(DurabilityUnverified, match="1 connected replicas"):
         await verify_durability(client, "replicated(2)")
     await client.aclose()

@@ -630,7 +630,7 @@ async def test_finished_run_is_indexed_after_scripts_are_flushed(
         # This reloads the log script but not the index script.
         await get_meta(store, log_writer.run_id)
         await log_writer.write(b"end", status="finished")
-        await (await store._calls.loop_state()).writer.settled()
+        await (await store._calls.loop_state()).writer.wait_until_idle()
         assert client.zrange(store.keys.open, 0, -1) == []
         assert client.zrange(store.keys.finished, 0, -1) == [log_writer.run_id.encode()]
     await store.close()

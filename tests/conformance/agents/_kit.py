@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import httpx2
 from openai import AsyncOpenAI
 
-from agentraft_ray._providers.estimates import lost_output_tokens, tokens_in
+from agentraft_ray._providers.estimates import estimate_tokens, lost_output_tokens
 from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -271,7 +271,7 @@ class Kit:
         try:
             yield
         except BaseException:
-            message = {"type": "lost", "tokens": tokens_in(body) + lost_output_tokens(body)}
+            message = {"type": "lost", "tokens": estimate_tokens(body) + lost_output_tokens(body)}
             # A cancelled task cannot await, and the run may already have ended.
             with (
                 contextlib.suppress(OSError),

@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from agentraft_ray._providers.estimates import lost_output_tokens, tokens_in
+from agentraft_ray._providers.estimates import estimate_tokens, lost_output_tokens
 from tests.conformance.agents._specs import (
     EFFECTS,
     NEEDS_APPROVAL,
@@ -310,7 +310,7 @@ class World:
             self._repeat(point, tokens, is_effect=is_effect)
             if tokens:  # At a crash, the log may have had the estimate but not the response.
                 body = message["body"]
-                self._note_estimate(tokens_in(body) + lost_output_tokens(body))
+                self._note_estimate(estimate_tokens(body) + lost_output_tokens(body))
         self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
         return (
             self._reply(message["body"], marker, tokens)

@@ -199,7 +199,7 @@ def test_unusable_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None
         coordinator_of(*Shop().steps(), notify="slack://SECRET")
     assert "SECRET" not in str(caught.value)
     with pytest.raises(InvalidConfig, match="monitor_url"):
-        NotifySettings("json://host", "https://monitor/#token=SECRET").checked()
+        NotifySettings("json://host", "https://monitor/#token=SECRET").validate()
     monkeypatch.setitem(sys.modules, "apprise", None)
     with pytest.raises(MissingExtra, match=r"\[notify\]"):
         coordinator_of(*Shop().steps(), notify="json://host")

@@ -153,7 +153,7 @@ async def test_stored_samples_give_the_draws_of_new_calls(voters: Any, margin: i
         for task in (Task("Count", id=f"t{number}") for number in range(12)):
             await coordinator.run(task)
             replies = (await read_step(coordinator.client, task.id, "count")).replies
-            stored = {reply.seat: reply for reply in replies if reply.seat}
+            stored = {reply.sample_key: reply for reply in replies if reply.sample_key}
             assert await recorder.record(task, {}, stored) == await recorder.record(task, {}, {})
 
 

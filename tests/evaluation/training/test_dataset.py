@@ -12,8 +12,8 @@ import pytest
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
     LabelledOutput,
+    assign_groups,
     folds,
-    grouped,
     read_outputs,
     usable,
 )
@@ -97,15 +97,15 @@ def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) ->
         )
         for at in range(50)
     ]
-    numbers = folds(grouped(outputs), 5)
+    numbers = folds(assign_groups(outputs), 5)
     assert numbers == numbers[:10] * 5
     assert sorted(numbers[:10]) == [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]
-    assert folds(grouped(outputs[::-1]), 5) == numbers[::-1]
+    assert folds(assign_groups(outputs[::-1]), 5) == numbers[::-1]
 
 
 def test_repeated_request_stays_in_one_group(tmp_path: Path) -> None:
     outputs = read_outputs(write(tmp_path, [ROW | {"group": "a"}, ROW | {"group": "b"}]))
-    assert [output.group for output in grouped(outputs)] == ["a", "a"]
+    assert [output.group for output in assign_groups(outputs)] == ["a", "a"]
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_repeated_request_stays_in_one_group(tmp_path: Path) -> None:
 )
 def test_copies_under_other_ids_form_one_group(inputs: Any, count: int) -> None:
     cases = [LabelledCase.of("x", inputs=inputs(at), group=str(at)) for at in range(40)]
-    outputs = grouped([LabelledOutput(case, id_column="sku") for case in cases])
+    outputs = assign_groups([LabelledOutput(case, id_column="sku") for case in cases])
     assert len({output.group for output in outputs}) == count
 
 

@@ -14,7 +14,7 @@ import pytest
 from agentraft_ray import Coordinator, Step, Task, Vote, llm, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.evaluation import Audit
-from agentraft_ray.evaluation._training.dataset import grouped, read_outputs, usable
+from agentraft_ray.evaluation._training.dataset import assign_groups, read_outputs, usable
 from agentraft_ray.evaluation._training.stored_labels import BatchSample, reviewed_outputs
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
@@ -44,7 +44,7 @@ async def edited_cases(runs: int) -> list[LabelledCase]:
 
 def test_decisions_train_a_verifier(tmp_path: Path) -> None:
     write_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
-    training = grouped(usable(read_outputs(file)))
+    training = assign_groups(usable(read_outputs(file)))
     assert (len(training), len({output.group for output in training})) == (10, 5)
     labels = {(output.case.request.output, output.case.is_right) for output in training}
     assert labels == {(WRONG, False), (RIGHT, True)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray.evaluation import VerifierReport
-from agentraft_ray.evaluation._measurement.report import Label, Scored, report_of
+from agentraft_ray.evaluation._measurement.report import Label, Scored, build_report
 from agentraft_ray.evaluation._training.gate import objection, pass_threshold
 
 PERFECT, INVERTED, CONSTANT = [0.1, 0.9], [0.9, 0.1], [0.5, 0.5]
@@ -15,7 +15,7 @@ def report(model: list[float], baseline: list[float], group_size: int = 2) -> Ve
     """Return the report for outputs that are alternately right and wrong."""
     labels = [Label(at % 2 == 1, f"{at // group_size}") for at in range(len(model))]
     stopped = [score > 0.5 for score in model]
-    return report_of(labels, Scored("model", model), stopped, Scored("table", baseline))
+    return build_report(labels, Scored("model", model), stopped, Scored("table", baseline))
 
 
 @pytest.mark.parametrize(

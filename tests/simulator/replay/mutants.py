@@ -251,7 +251,7 @@ BUGS: dict[str, Bug] = {
     "outage_restarts_the_step": planted((Execution, "wait_out", suspends_immediately)),
     "outage_discards_handled_failures": planted((Execution, "causes_of", blames_all_failures)),
     "parallel_calls_repeated_in_place": planted(
-        (Scope, "called_by", lambda _: lambda self, caller: contextlib.nullcontext())
+        (Scope, "track_overlap", lambda _: lambda self, caller: contextlib.nullcontext())
     ),
     "timeout_clock_keeps_running": planted(
         (RunningStep, "clock_stopped", lambda _: lambda self: contextlib.nullcontext())
@@ -267,7 +267,7 @@ BUGS: dict[str, Bug] = {
         )
     ),
     "effect_cancelled_with_its_caller": planted(
-        (Bridge, "shielded", lambda _: lambda self, work, may_leave: work)
+        (Bridge, "run_shielded", lambda _: lambda self, work, may_leave: work)
     ),
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((Accounting, "is_needed", lambda _: _nothing)),
@@ -292,7 +292,7 @@ BUGS: dict[str, Bug] = {
     "guard_overtakes_an_abandoned_effect": planted(
         (calls, "effect_status", ignores_running_effects), _NO_SHARED_LEASE
     ),
-    "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_refusals)),
+    "refusal_forgotten_in_a_retry": planted((calls, "build_replay", forgets_refusals)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journal"))),
     "timeout_rewinds": planted(
         (calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))

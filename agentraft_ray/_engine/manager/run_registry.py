@@ -1,4 +1,4 @@
-"""The bookkeeping of a run manager: its runs, its capacity and the runs that it recently held."""
+"""The bookkeeping of a run manager: its runs, its capacity and its recent runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ V = TypeVar("V")
 CHUNK_RUNS = 500  # The number of runs in one store call.
 
 
-class HeldRuns(Generic[P]):
+class RunRegistry(Generic[P]):
     """The runs of one manager, by stage. See `RunManager` for the settings.
 
     Attributes:
@@ -77,7 +77,7 @@ class HeldRuns(Generic[P]):
             or run_id in self.admitting
         )
 
-    async def capacity_for(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
+    async def wait_for_capacity(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
         """Return how many submissions fit within `max_runs`, waiting briefly if none does."""
         assert self.max_runs is not None
         loop = asyncio.get_running_loop()
@@ -113,7 +113,7 @@ class HeldRuns(Generic[P]):
             self._resting.add(run)
             self._has_left.set()
 
-    def left(self, run: ManagedRun[P]) -> None:
+    def on_run_left(self, run: ManagedRun[P]) -> None:
         """Offer the capacity of a run that has left the scheduler to waiting submissions."""
         self._resting.discard(run)
         self._has_left.set()

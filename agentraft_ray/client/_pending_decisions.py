@@ -32,36 +32,38 @@ class Held(msgspec.Struct, frozen=True):
 _ByWait = dict[str, Held]
 
 
-class HeldDecisions:
-    """The held decisions of a store, by the id of their wait."""
+class PendingDecisions:
+    """The pending decisions of a store, by the id of their wait."""
 
     def __init__(self, logs: RunLogs) -> None:
         table = TABLE_PREFIX + list_names(logs.cipher, "held")[0]
         self._stored = StoredValue(logs, table, "decisions", _ByWait)
 
     async def read(self) -> _ByWait:
-        """Return all held decisions."""
+        """Return all pending decisions."""
         return await self._stored.read() or {}
 
-    async def add(self, held: Held) -> Held:
+    async def add(self, pending: Held) -> Held:
         """Store a decision unless its wait has one, and return the wait's decision."""
-        stored = await self._stored.change(lambda old: {held.command.wait: held, **(old or {})})
+        stored = await self._stored.change(
+            lambda old: {pending.command.wait: pending, **(old or {})}
+        )
         assert stored is not None
-        return stored[held.command.wait]
+        return stored[pending.command.wait]
 
-    async def finalize(self, held: Held) -> Held | None:
+    async def finalize(self, pending: Held) -> Held | None:
         """Return a decision that can no longer be undone, or None if it is gone."""
-        final = replace(held, is_final=True)
-        wait_id = held.command.wait
-        await self._swap(held, {wait_id: final})
+        final = replace(pending, is_final=True)
+        wait_id = pending.command.wait
+        await self._swap(pending, {wait_id: final})
         return final if (await self.read()).get(wait_id) == final else None
 
-    async def remove(self, held: Held) -> bool:
+    async def remove(self, pending: Held) -> bool:
         """Remove a decision, or return False if it has changed."""
-        return await self._swap(held, {})
+        return await self._swap(pending, {})
 
-    async def _swap(self, held: Held, new: _ByWait) -> bool:
+    async def _swap(self, pending: Held, new: _ByWait) -> bool:
         def change(old: _ByWait | None) -> _ByWait | None:
-            return old | new if old and old.pop(held.command.wait, None) == held else None
+            return old | new if old and old.pop(pending.command.wait, None) == pending else None
 
         return await self._stored.change(change) is not None
