@@ -9,7 +9,7 @@ from agentraft_ray.batch._results import BatchState, BatchStatus, list_jobs
 from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.client import Client
-from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.client._pending_decisions import PendingDecisions
 
 __all__ = ["build_status", "read_status"]
 
@@ -30,7 +30,7 @@ async def read_status(client: Client, table: BatchTable, *, refreshes: bool = Fa
         head = await table.head()  # The driver may have finished since the first read.
     status = build_status(table.name, head, is_driven=is_driven)
     if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
-        pending = await HeldDecisions(client.logs).read()
+        pending = await PendingDecisions(client.logs).read()
         run_ids = [decision.run_id for decision in pending.values()]
         status = replace_field(status, decided=len(await find_decided_rows(client, table, run_ids)))
     if status.state == "interrupted" and (head.collected or not head.is_read):

@@ -69,10 +69,10 @@ async def _read_shipped_steps(logs: RunLogs, run_id: str, definition_id: bytes) 
             found.setdefault(
                 record.certificate.step, record.certificate.passed and not needs_approval
             )
-        elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
+        elif isinstance(record, AttemptFailed) and state.is_exhausted(record.step):
             found.setdefault(record.step, False)
         elif isinstance(record, AttemptRejected) and (
-            record.goes_back or state.exhausted(record.certificate.step)
+            record.goes_back or state.is_exhausted(record.certificate.step)
         ):
             found.setdefault(record.certificate.step, False)
     return found if is_current else {}

@@ -43,7 +43,7 @@ from agentraft_ray.batch._running.startup import (
 from agentraft_ray.batch._status import build_status, read_status
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.reopening import mark_undone
-from agentraft_ray.client._decisions import send_held
+from agentraft_ray.client._decisions import send_pending
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, StoreError
 
 __all__ = ["CommandExecutor"]
@@ -87,7 +87,7 @@ class CommandExecutor:
             if progress is not None:
                 progress(build_status(context.name, head, is_driven=True))
 
-        await send_held(context.client.logs, context.name)
+        await send_pending(context.client.logs, context.name)
         if coordinator is not None:
             with contextlib.suppress(BatchNotFound):
                 await apply_unchecked(context.client, table, coordinator.compiled)
@@ -144,7 +144,7 @@ class CommandExecutor:
         context = self._context
         coordinator = context.require_coordinator()
         version = check_version(context, await table.head(), frozenset())
-        await send_held(context.client.logs, context.name, waits=False)
+        await send_pending(context.client.logs, context.name, waits=False)
         await refresh_rows(context.client, table, ["failed"])  # A decision reopens a failed run.
         async with driving(
             context, table, coordinator, version, frozenset(), lambda _: None

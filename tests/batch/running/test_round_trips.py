@@ -87,7 +87,7 @@ async def test_results_and_notifications_agree_with_the_log() -> None:
                 record_outcome_and_check_limits(entry, outcome, await table.head(), entry) == entry
             )
             sent = messages.encode(
-                messages.outcome_of(await client.logs.fold(table.run_id(entry)), entry.output)
+                messages.build_outcome(await client.logs.fold(table.run_id(entry)), entry.output)
             )
             assert (
                 messages.result_of(messages.decode(sent, messages.Outcome), None, [], 0).totals
