@@ -6,7 +6,7 @@ import time
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NotRequired, TypedDict
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._util.display import cost_text, duration_text, html_facts
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray.checkpoint._batches.jobs import JobState
@@ -36,7 +36,7 @@ __all__ = [
     "RowOutcome",
     "RowStatus",
     "error_cause",
-    "jobs_of",
+    "list_jobs",
     "shorten",
 ]
 
@@ -62,7 +62,7 @@ def error_cause(error: AgentRaftError) -> Cause:
 
 def shorten(text: str) -> str:
     """Return plain text that is short enough to store in an entry."""
-    return abbreviated(plain_text(text), _MAX_TEXT_CHARS)
+    return abbreviate(plain_text(text), _MAX_TEXT_CHARS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +92,7 @@ class ProviderJob:
         )
 
 
-def jobs_of(head: Head) -> tuple[ProviderJob, ...]:
+def list_jobs(head: Head) -> tuple[ProviderJob, ...]:
     """Return the jobs of a batch, oldest first."""
     return tuple(
         ProviderJob(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pathlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Annotated, Literal
 
@@ -25,7 +26,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._batch import export_temporary
 from agentraft_ray.batch._planning.plan import BatchPlan
-from agentraft_ray.batch._rows.bulk import bulk_decision, bulk_waits
+from agentraft_ray.batch._rows.bulk import REVIEWABLE, BulkReview
 from agentraft_ray.batch._rows.revisions import is_held
 from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
@@ -157,13 +158,13 @@ async def get_batch(
 @batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))
 async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
-    return await batch.cause_page()
+    return await batch.read_cause_page()
 
 
 @batch_router.get("/{name}/course", response_model=CoursePage, responses=problems(404))
 async def get_batch_course(_: Reader, batch: NamedBatch) -> CoursePage:
     """Return the outcomes, throughput and cost of a batch over time."""
-    return await batch.course_page()
+    return await batch.read_history()
 
 
 @batch_router.post("/{name}/pause", response_model=BatchStatus, responses=problems(404))
@@ -273,7 +274,7 @@ async def list_batch_rows(
         stale=stale,
         wrong=wrong,
     )
-    return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
+    return await batch.read_row_page(filters, sort, descending=descending, after=after, limit=limit)
 
 
 @batch_router.post(
@@ -307,7 +308,8 @@ async def retry_batch_rows(
         return None
 
     among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
-    among += ("succeeded",) if is_named or selection.stale else ()
+    if is_named or selection.stale:
+        among += ("succeeded",)
     result = await _for_each(services, principal, batch, selection, among, collect)
     plans: list[BatchPlan] = []
     if selection.dry_run:
@@ -384,12 +386,18 @@ async def _decide_rows(
     selection: RowDecision,
     key: str | None,
 ) -> RowsChanged:
+    review = BulkReview(
+        client=services.client,
+        template=Decision("", "", kind, note=selection.note, is_bulk=True),
+        is_by_cause=bool(selection.cause),
+        send=partial(_send_decision, services, principal, key),
+    )
     found: dict[int, list[WaitView]] = {}
 
     async def collect(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None:
             return "The row has not run."
-        waits = await bulk_waits(services.client, run_id, entry.cause if selection.cause else None)
+        waits = await review.find_waits(entry, run_id)
         if not waits:
             return "The row is not waiting for an approval."
         waits = [
@@ -403,21 +411,13 @@ async def _decide_rows(
     async def decide_wait(wait: WaitView) -> str | None:
         if wait.id not in covered:
             return "The wait began after the first request with this idempotency key."
-        template = Decision("", "", kind, note=selection.note, is_bulk=True)
-        command_id = key_id(principal, key, kind, wait.id)
-        try:
-            decision = bulk_decision(template, wait, selection.cause or None)
-            missing = (await deliver(services, principal, decision, command_id)).missing
-        except StoreError:
-            raise
-        except (AgentRaftError, Refusal) as error:
-            return str(error)
-        return f"Your approval was recorded, and {missing} more must approve." if missing else None
+        error = await review.decide(wait)
+        return None if error is None else str(error)
 
-    result = await _for_each(services, principal, batch, selection, ("waiting", "failed"), collect)
+    result = await _for_each(services, principal, batch, selection, REVIEWABLE, collect)
     covered = {wait.id for waits in found.values() for wait in waits}
     if request_id := key_id(principal, key, kind, selection.model_dump_json()):
-        covered = await batch.first_waits(request_id, covered)
+        covered = await batch.pin_waits(request_id, covered)
     async with services.heavy.one(principal.name):
         for position, waits in found.items():
             reasons = [reason for wait in waits if (reason := await decide_wait(wait))]
@@ -426,6 +426,19 @@ async def _decide_rows(
                 result.skipped.append(SkippedRow(position=position, reason=reasons[0]))
     result.skipped.sort(key=lambda row: row.position)
     return result
+
+
+async def _send_decision(
+    services: Services, principal: Principal, key: str | None, decision: Decision
+) -> None:
+    """Authorize and deliver one decision. Raises AgentRaftError if its wait remains."""
+    command_id = key_id(principal, key, decision.kind, decision.wait_id)
+    try:
+        missing = (await deliver(services, principal, decision, command_id)).missing
+    except Refusal as error:
+        raise AgentRaftError(str(error)) from error
+    if missing:
+        raise AgentRaftError(f"Your approval was recorded, and {missing} more must approve.")
 
 
 async def _for_each(
@@ -453,7 +466,7 @@ async def _for_each(
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     skipped = []
     async with services.heavy.one(principal.name):
-        rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
+        rows = await batch.select(filters, among, selection.start, _MAX_ROWS + 1)
         for entry, run_id in rows[:_MAX_ROWS]:
             try:
                 # An earlier pipeline of the batch may have had another name.

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Path, Query
 
-from agentraft_ray._providers.attachments import unpacked
+from agentraft_ray._providers.attachments import unpack_file
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.codec import decode_output
@@ -104,18 +104,18 @@ class FormSources:
     def documents(self) -> tuple[FormDocument, ...]:
         """Return the files without their locations."""
         return tuple(
-            FormDocument(digest, name_of(file), file.pages[0] if file.pages else 1)
+            FormDocument(digest, display_name(file), file.pages[0] if file.pages else 1)
             for digest, file in self.files().items()
         )
 
 
-def name_of(file: File) -> str:
+def display_name(file: File) -> str:
     """Return the name under which a file is shown."""
     name = file.location.rpartition("/")[2] or f"Attachment of {file.size_bytes:,} bytes"
     return ", ".join(filter(None, [name.encode(errors="replace").decode(), page_label(file)]))
 
 
-async def _files_of_run(
+async def _read_run_files(
     run_id: RunPath, services: Serving, principal: Reader, _: HeavySlot
 ) -> dict[str, File]:
     logs = services.client.logs
@@ -123,7 +123,7 @@ async def _files_of_run(
     return await runtime_threads.run((await FormSources.read(logs, run_id)).files)
 
 
-RunFiles = Annotated[dict[str, File], Depends(_files_of_run)]
+RunFiles = Annotated[dict[str, File], Depends(_read_run_files)]
 
 
 @document_router.get("/{run_id}/documents/{digest}", response_model=DocumentPage)
@@ -152,7 +152,7 @@ async def find_place(files: RunFiles, query: PlaceQuery) -> DocumentPlace | None
 
 def _sections(file: File) -> Iterator[tuple[str | File, range]]:
     """Yield the texts and files in a document, with the offsets or numbers of their pages."""
-    for is_file, parts in itertools.groupby(unpacked(file), lambda it: isinstance(it, File)):
+    for is_file, parts in itertools.groupby(unpack_file(file), lambda it: isinstance(it, File)):
         if is_file:
             with importing_extra("Showing a PDF or an image", "files"):
                 from agentraft_ray._providers.pages import page_numbers  # noqa: PLC0415

@@ -25,9 +25,9 @@ from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import (
     ServeSettings,
+    load_tokens,
     reject_settings,
     require_tokens,
-    tokens_of,
     with_token,
 )
 
@@ -53,7 +53,7 @@ def deployment(load: Callable[[], tuple[ServeSettings, ClusterSettings]]) -> Any
         from ray import serve  # noqa: PLC0415
     settings, cluster_settings = load()
     expected = settings.model_fields_set | cluster_settings.model_fields_set
-    require_tokens(settings.host, tokens_of(settings))
+    require_tokens(settings.host, load_tokens(settings))
 
     def build() -> FastAPI:
         server, cluster = load()
@@ -88,7 +88,7 @@ def run(
         if cluster_settings.directory is not None:
             update["directory"] = cluster_settings.directory.resolve()
         shares = options.split((settings, cluster_settings.model_copy(update=update)))
-        application = deployment(partial(options.joined, *shares))
+        application = deployment(partial(options.join_shares, *shares))
         from ray import serve  # noqa: PLC0415
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 

@@ -16,7 +16,7 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
-from agentraft_ray._engine.observers import location_of
+from agentraft_ray._engine.observers import parse_event_id
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._result import RunStatusName
@@ -35,8 +35,8 @@ from agentraft_ray.client import (
     Transcript,
 )
 from agentraft_ray.client._decisions import RunDecisions
-from agentraft_ray.client._held import HeldDecisions
-from agentraft_ray.cluster._pipeline_references import budget_of
+from agentraft_ray.client._pending_decisions import PendingDecisions
+from agentraft_ray.cluster._pipeline_references import build_budget
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
@@ -62,7 +62,7 @@ from agentraft_ray.serve._schemas import (
     StepRejection,
     Submission,
     Whoami,
-    problem_of,
+    build_problem,
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
@@ -153,15 +153,15 @@ async def deliver(
     client = services.client
     run_id = decision.run_id
     missing = await decide(client, services.approvers, principal, decision, command_id)
-    is_held = decision.wait_id in await HeldDecisions(client.logs).read()
-    if not is_held:
+    is_pending = decision.wait_id in await PendingDecisions(client.logs).read()
+    if not is_pending:
         await services.notify(run_id)
     next_step = "" if missing else await services.next_step(run_id)
     return Done(
         run_id=run_id,
         missing=missing,
         next_step=next_step,
-        undo_s=decision.undo_s if is_held else 0.0,
+        undo_s=decision.undo_s if is_pending else 0.0,
     )
 
 
@@ -240,7 +240,7 @@ async def frames(
                 return
             yield encode(item)
     except AgentRaftError as error:
-        yield frame("problem", problem_of(error).model_dump())
+        yield frame("problem", build_problem(error).model_dump())
     finally:
         tasks = [task for task in (next_item, closed) if task is not None]
         for task in tasks:
@@ -549,7 +549,7 @@ async def retry_run(
     )
     await services.client.retry(
         run_id,
-        budget=budget_of(payload.budget),
+        budget=build_budget(payload.budget),
         by=principal.name,
         fresh=payload.fresh,
         undone=payload.undone,
@@ -682,7 +682,7 @@ async def follow_run(
     any server that uses the same store.
     """
     known = last_event_id or after
-    location = location_of(run_id, known)
+    location = parse_event_id(run_id, known)
     summary = await services.client.summary(run_id)
     is_over = summary.status not in {"running", "waiting"}
     if (
@@ -691,7 +691,7 @@ async def follow_run(
         and not [event async for event in services.client.events(run_id, known)]
     ):
         return Response(status_code=204)
-    return _streamed(services, services.client.follow(run_id, known), _event_frame)
+    return _stream_events(services, services.client.follow(run_id, known), _event_frame)
 
 
 @stream_router.get(
@@ -702,10 +702,10 @@ async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Respons
 
     After a disconnection, or if `is_partial` is true, list the runs again.
     """
-    return _streamed(services, services.client.change_feed.updates(), _update_frame)
+    return _stream_events(services, services.client.change_feed.updates(), _update_frame)
 
 
-def _streamed(
+def _stream_events(
     services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]
 ) -> Response:
     body = frames(source, encode, _HEARTBEAT_S, services.closing)

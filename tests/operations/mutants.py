@@ -27,11 +27,11 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch import _batch
 from agentraft_ray.batch._exporting.export import Exporter
 from agentraft_ray.batch._planning import planner
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows import generations
+from agentraft_ray.batch._running import command_executor
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -299,7 +299,7 @@ CORRECT, APPROVE = call("edit_input", "a", 30), call("approve_batch")
 BUGS |= {
     "retry_ignores_the_input": in_batch(
         "input",
-        (planner, "compared", lambda _: lambda entry, row: entry),
+        (planner, "record_input_change", lambda _: lambda entry, row: entry),
         UNPAID,
         call("edit_input", "a", 30, "retry"),
     ),
@@ -322,7 +322,7 @@ BUGS |= {
     ),
     "moved_effect_runs_again": in_batch(
         "twice",
-        (Accounting, "_undecided", returns_later([])),
+        (Accounting, "_find_undecided", returns_later([])),
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),
@@ -353,13 +353,13 @@ BUGS |= {
     ),
     "changed_step_kept": in_batch(
         "label",
-        (generations.Generations, "_changed_steps", returns_later(frozenset())),
+        (generations.Generations, "_find_changed_steps", returns_later(frozenset())),
         UNPAID,
         call("edit_code", "prompt", "retry"),
     ),
     "rejected_plan_applied": in_batch(
         "plan",
-        (_batch, "reject", always(None)),
+        (command_executor, "reject", always(None)),
         PAID,
         call("edit_code", "prompt"),
         call("edit_input", "c", 30),
@@ -386,7 +386,7 @@ def admits_sealed_rows(script: str) -> str:
 
 MONTH = call("prune_or_wait_a_month")
 NOT_INHERITED = (InheritedRetention, "of", uses_own_settings)
-NOT_NEEDED = (_holds, "_needed", returns_later(frozenset()))
+NOT_NEEDED = (_holds, "_find_needed_runs", returns_later(frozenset()))
 
 BUGS |= {
     "fork_has_other_retention": Mutant(

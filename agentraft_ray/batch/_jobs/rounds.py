@@ -109,27 +109,29 @@ class PurchaseRound:
             quote = await need.buyer.quote(need.prompt)
             if quote is not None and self._is_allowed(quote):
                 quoted.append((need, quote))
-        reserved = self._reserved + self._reserve_for(row.entry, [quote for _, quote in quoted])
+        reserved = self._reserved + self._estimate_reserve(
+            row.entry, [quote for _, quote in quoted]
+        )
         if quoted and shortfall(self._limits, FREE, reserved):
             return False
         self._reserved = reserved
         self._ordered += len(quoted)
         self._live += len(row.needs) - len(quoted)
         for need, quote in quoted:
-            held = Amount.of(Cost(quote.in_job.tokens, quote.in_job.usd_at_least))
-            order = Order(row.entry.position, need.digest, held)
+            amount = Amount.of(Cost(quote.in_job.tokens, quote.in_job.usd_at_least))
+            order = Order(row.entry.position, need.digest, amount)
             self._has_submitted |= await need.buyer.buy(order, need.prompt, quote.body)
         return True
 
     def _is_allowed(self, quote: JobQuote) -> bool:
-        """Return False if only a live request can be held to the budgets."""
+        """Return False if only a live request can be kept within the budgets."""
         if self._limits.usd is not None and quote.in_job.usd is None:
             warn_once("Requests stay live, because the price of a job is unknown. Set prices=.")
             return False
         prompt = Cost(quote.live.input_tokens, 0.0)
         return self._row_budget is None or shortfall(self._row_budget, FREE, prompt) is None
 
-    def _reserve_for(self, entry: Entry, quotes: Sequence[JobQuote]) -> Cost:
+    def _estimate_reserve(self, entry: Entry, quotes: Sequence[JobQuote]) -> Cost:
         """Return the cost of a row's orders, plus whatever else the largest row has needed."""
         paid = sum((reply.cost for reply in entry.replies), FREE)
         live = sum((quote.live for quote in quotes), paid)

@@ -16,7 +16,7 @@ from agentraft_ray.batch._reading.sources import index_columns, is_frame
 from agentraft_ray.checkpoint._batches.table import BatchTable, Transaction
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Layout", "labels_of", "layout_of"]
+__all__ = ["Layout", "infer_layout", "read_index_labels"]
 
 _FIELD = "layout"
 
@@ -56,7 +56,7 @@ class Layout(msgspec.Struct, omit_defaults=True):
             await table.transact(write)
 
 
-def layout_of(
+def infer_layout(
     source: Any, schema: Any, first: Sequence[Any], reads: Callable[[str], bool]
 ) -> Layout:
     """Return the layout of an input, given its Arrow schema or None, and its first records."""
@@ -69,8 +69,9 @@ def layout_of(
     for record in first:
         is_task = isinstance(record, Task)
         cells = {"id": "", "goal": "", **record.inputs} if is_task else record
-        for name, value in cells.items() if isinstance(cells, Mapping) else ():
-            layout.kinds[_name(name)] = layout.kinds.get(_name(name)) or scalar_kind(value)
+        if isinstance(cells, Mapping):
+            for name, value in cells.items():
+                layout.kinds[_name(name)] = layout.kinds.get(_name(name)) or scalar_kind(value)
     if schema is not None:
         layout.schema = schema.remove_metadata().serialize().to_pybytes()
         layout.kinds = layout.kinds or dict.fromkeys(filter(reads, schema.names), "")
@@ -89,7 +90,7 @@ def _frame_schema(frame: Any) -> Any:
     return None
 
 
-def labels_of(source: Any) -> Iterator[Any] | None:
+def read_index_labels(source: Any) -> Iterator[Any] | None:
     """Return the labels of a data frame's index, or None if they only count the rows."""
     if not is_frame(source) or source.index.equals(sys.modules["pandas"].RangeIndex(len(source))):
         return None

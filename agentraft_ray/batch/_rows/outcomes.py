@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -56,17 +56,18 @@ __all__ = [
     "FINISHED",
     "GONE",
     "RunOutcome",
-    "applied",
     "as_withdrawn",
-    "decided_rows",
+    "build_outcome",
     "entry_with",
+    "fail_unreadable_row",
+    "find_decided_rows",
     "is_unchecked_correction",
-    "lost",
     "objection_cause",
-    "outcome_from",
     "read_outcome",
     "read_output",
+    "record_outcome_and_check_limits",
     "refresh",
+    "refresh_rows",
     "wait_cause",
 ]
 
@@ -77,6 +78,7 @@ FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 CORRECTION_PENDING = "CorrectionPending"
 
 _MAX_READS = 32
+_CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
 
 
 @dataclass(frozen=True)
@@ -95,10 +97,10 @@ class RunOutcome:
 
 async def read_outcome(client: Client, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
-    return await outcome_from(client, await client.logs.fold(run_id))
+    return await build_outcome(client, await client.logs.fold(run_id))
 
 
-async def outcome_from(client: Client, state: RunState) -> RunOutcome:
+async def build_outcome(client: Client, state: RunState) -> RunOutcome:
     """Return the outcome of a run, including its output and effects."""
     result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(
@@ -155,20 +157,20 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         charged=charged + entry.prepaid + (Amount.of(totals.charged.live) - inherited_charge),
         effects=tuple(
             StoredEffect(
-                effect.name,
-                effect.step,
-                effect.status,
-                _json(dict(effect.arguments)),
-                _json(effect.result),
-                effect.kind,
-                effect.error and shorten(effect.error),
-                effect.is_generated,
-                effect.started_at,
-                effect.seconds,
-                effect.cost.to_cost(),
-                "" if effect.run_id == result.run_id else effect.run_id,
-                effect.id,
-                effect.is_kept,
+                name=effect.name,
+                step=effect.step,
+                status=effect.status,
+                arguments=_json(dict(effect.arguments)),
+                result=_json(effect.result),
+                kind=effect.kind,
+                error=effect.error and shorten(effect.error),
+                is_generated=effect.is_generated,
+                started_at=effect.started_at,
+                seconds=effect.seconds,
+                cost=effect.cost.to_cost(),
+                run_id="" if effect.run_id == result.run_id else effect.run_id,
+                id=effect.id,
+                is_kept=effect.is_kept,
             )
             for effect in result.effects
         ),
@@ -199,7 +201,7 @@ def _is_retried_outside(entry: Entry, totals: RunTotals) -> bool:
     return is_reopened and not (entry.is_undecided or totals.needs_value or totals.decided)
 
 
-def applied(
+def record_outcome_and_check_limits(
     run: Entry,
     outcome: RunOutcome,
     head: Head,
@@ -282,7 +284,7 @@ def is_unchecked_correction(decision: HumanDecision) -> bool:
 
 def _result_cause(result: RunResult) -> Cause:
     culprit = result.error_fields.get("culprit", "")
-    cause = with_culprit(_cause_of(result), culprit)
+    cause = with_culprit(_format_cause(result), culprit)
     reason = (result.error or "").removeprefix(f"{MaxRetriesExceeded.__name__}: ")
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
@@ -295,7 +297,7 @@ def _result_cause(result: RunResult) -> Cause:
     return Cause(cause_kind=kind, cause=cause, reason=shorten(reason), culprit=culprit)
 
 
-def _cause_of(result: RunResult) -> str:
+def _format_cause(result: RunResult) -> str:
     if result.status in ("succeeded", "running"):
         return ""
     is_exhausted = result.error_kind == MaxRetriesExceeded.__name__
@@ -317,7 +319,9 @@ def _json(value: object) -> str:
     return shorten(json.dumps(json_value(value), ensure_ascii=False))
 
 
-def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry | None:
+def fail_unreadable_row(
+    error: AgentRaftError, run: Entry, head: Head, entry: Entry
+) -> Entry | None:
     """Return an unfinished row marked as failed, because its log is expired or unreadable."""
     if entry.generation != run.generation or entry.status in FINISHED or entry.redo is not None:
         return None
@@ -331,6 +335,14 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
     )
 
 
+async def refresh_rows(
+    client: Client, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
+) -> None:
+    """Call `refresh` for all rows with one of `statuses`."""
+    async for entries in table.scan(statuses):
+        await refresh(client, table, entries)
+
+
 async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -> None:
     """Update the rows whose runs have changed, for example by a decision while no driver ran."""
     entries = [entry for entry in entries if entry.has_run and entry.redo is None]
@@ -342,12 +354,15 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
             async with reads:
                 outcome = await read_outcome(client, table.run_id(entry))
         except (RunExpired, RunNotFound, LogCorrupted) as error:
-            await table.update(entry.position, partial(lost, error, entry))
+            await table.update(entry.position, partial(fail_unreadable_row, error, entry))
         else:
             # The row keeps its status during a short wait, such as for an open breaker.
             is_short_wait = entry.status == "running" and not waits_only_for_humans(outcome.waits)
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
-            await table.update(entry.position, partial(applied, entry, outcome, **overrides))
+            await table.update(
+                entry.position,
+                partial(record_outcome_and_check_limits, entry, outcome, **overrides),
+            )
 
     await asyncio.gather(
         *map(
@@ -361,21 +376,24 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
     )
 
 
-async def decided_rows(client: Client, table: BatchTable, held: Sequence[str] = ()) -> list[Entry]:
-    """Return the rows with a decision in their inbox, or with one of the runs in `held`."""
+async def find_decided_rows(
+    client: Client, table: BatchTable, pending: Sequence[str] = ()
+) -> list[Entry]:
+    """Return the rows with a decision in their inbox, or with one of the runs in `pending`."""
     kinds = {*DECISION_OF, "wake"}  # A decided child wakes its parent.
     found = list[Entry]()
-    async for entries in table.scan(
-        ["waiting", "running", "failed"] if held else ["waiting", "running"]
-    ):
+    statuses: list[RowStatus] = ["waiting", "running"]
+    if pending:
+        statuses.append("failed")
+    async for entries in table.scan(statuses):
         rows = {table.run_id(it): it for it in entries if it.has_run and it.left_as is None}
         inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
         for run_id, entry in rows.items():
             events = (
                 command_event(run_id, one, client.logs.cipher) for one in inboxes.get(run_id, ())
             )
-            is_held = any(f"{other}.".startswith(f"{run_id}.") for other in held)
-            if is_held or any(event.kind in kinds for event in events):
+            has_pending = any(f"{other}.".startswith(f"{run_id}.") for other in pending)
+            if has_pending or any(event.kind in kinds for event in events):
                 found.append(entry)
     return found
 

@@ -21,9 +21,13 @@ from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
-from agentraft_ray.batch._quality.trained_rows import TrainedRows, add_batch, models_of
-from agentraft_ray.batch._reading.input import encoded_answer, text_of_id
-from agentraft_ray.batch._rows.right_answers import labelled, with_added
+from agentraft_ray.batch._quality.trained_rows import (
+    TrainedRows,
+    add_batch,
+    find_self_hosted_models,
+)
+from agentraft_ray.batch._reading.input import encode_answer, text_of_id
+from agentraft_ray.batch._rows.right_answers import add_label, with_added
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -45,7 +49,7 @@ from agentraft_ray.evaluation._audit.drawing import (
 )
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
-    breakdown_of,
+    count_errors,
 )
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
@@ -211,7 +215,7 @@ class Audit:
         """Return the rows of those runs that belong to the batch."""
         prefix = f"{self._table.name}."
         keys = {run_id.split(".")[1] for run_id in run_ids if run_id.startswith(prefix)}
-        return [*(await self._table.positions_of([*keys])).values()] if keys else []
+        return [*(await self._table.find_positions([*keys])).values()] if keys else []
 
     async def unlabelled(self, count: int | None = 1) -> list[AuditItem]:
         """Return the next `count` rows without a label or known answer, or all of them for None."""
@@ -316,7 +320,7 @@ class Audit:
         [before] = await table.entries(positions)
         is_revision = row.labeller is not None
         with_label = partial(
-            labelled,
+            add_label,
             source="audit",
             at=time.time(),
             step=row.answered_step,
@@ -348,7 +352,7 @@ class Audit:
             sample.see(positions, await table.head())
 
         await self._store.change(known, store, positions)
-        await (await Grader.of(self._client, table, self._grader.compiled)).graded(entry)
+        await (await Grader.of(self._client, table, self._grader.compiled)).grade_row(entry)
 
     async def add_answers(self, answers: Mapping[Any, Any]) -> None:
         """Store known answers for the last step, as if they had been in the `answer_column`.
@@ -365,7 +369,7 @@ class Audit:
                 "Known answers must be compared by the pipeline. Pass --pipeline MODULE:NAME, or "
                 "the coordinator to Audit."
             )
-        given = {text_of_id(key): encoded_answer(answer) for key, answer in answers.items()}
+        given = {text_of_id(key): encode_answer(answer) for key, answer in answers.items()}
         found = list[Entry]()
         async for entries in self._table.scan():
             found += [entry for entry in entries if entry.id is not None and entry.id in given]
@@ -383,7 +387,7 @@ class Audit:
         for start in range(0, len(added), ROWS_PER_WRITE):
             entries = await self._table.update_many(added[start : start + ROWS_PER_WRITE])
             await note_answers(self._store, self._grader, entries)
-            await asyncio.gather(*map(grader.graded, entries))
+            await asyncio.gather(*map(grader.grade_row, entries))
 
     async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
@@ -398,7 +402,7 @@ class Audit:
         sample, rows = await self._read()
         # A row without a result cannot change the rate, so its answer need not be compared.
         ordered = [row for row in rows if row.is_result or not row.known_answer]
-        results = [row for row in _counted(ordered) if row.is_result]
+        results = [row for row in _labelled_prefix(ordered) if row.is_result]
         graded = [(row.grades, row.shown) for row in results if row.grades]
         wrong = sum(shown in grades.wrong for grades, shown in graded)
         head = await self._table.head()
@@ -408,8 +412,10 @@ class Audit:
             labels=len(graded),
             wrong=wrong,
             unlabelled=sum(row.needs_label for row in rows),
-            waiting=sum(row.grades is not None for row in ordered[len(_counted(ordered)) :]),
-            errors=breakdown_of(graded),
+            waiting=sum(
+                row.grades is not None for row in ordered[len(_labelled_prefix(ordered)) :]
+            ),
+            errors=count_errors(graded),
             uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
             is_outdated=is_outdated(sample, head),
@@ -423,7 +429,7 @@ class Audit:
         self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
     ) -> VerifierReport:
         # A classifier scores every row with weights that have not seen it.
-        models = models_of(verifier)
+        models = find_self_hosted_models(verifier)
         may_be_seen = bool(models) and all(model.is_classifier for model in models)
         cases = []
         trained = await TrainedRows.read(self._client.logs, models)
@@ -446,7 +452,7 @@ class Audit:
         Call `mark_trained` if a verifier learns from the cases.
         """
         sample = await self._store.sample()
-        uncounted = await self._store.uncounted()
+        uncounted = await self._store.uncounted_positions()
         cases = []
         async for entries in self._table.scan():
             rows = await self._store.training_rows([it.position for it in entries], uncounted)
@@ -478,7 +484,7 @@ class Audit:
         if any(row.is_rechecked for row in rows):
             # The outcome of a row decides whether it is checked, so the rest is no fair sample.
             fresh = [row for row in fresh if not row.is_older]
-        rows = _counted([row for row in fresh if row.results != []])
+        rows = _labelled_prefix([row for row in fresh if row.results != []])
         if any(row.results is None or (row.grades and not row.grades.is_final) for row in rows):
             raise InvalidConfig(
                 "An error bound requires a complete sample, whose labels were compared by the "
@@ -511,14 +517,16 @@ class Audit:
         known, rows = await self._certifying()
         found = _outcomes(known, rows)
 
-        def tested(count: int) -> tuple[int, str]:
+        def digest_results(count: int) -> tuple[int, str]:
             results = [[row[:2] for row in one[:count]] for one in found.outcomes.values()]
             return count, short_digest(results)
 
         async def certify(sample: Sample, _: object) -> BoundReport:
             ledger = sample.ledger
-            ledger.tries += ledger.tested is not None and ledger.tested != tested(ledger.tested[0])
-            ledger.tested = tested(len(rows))
+            ledger.tries += ledger.tested is not None and ledger.tested != digest_results(
+                ledger.tested[0]
+            )
+            ledger.tested = digest_results(len(rows))
             sample.see([rows[-1].position], await self._table.head())
             return found.certify(max_error_rate, review_cost=review_cost, tries=ledger.tries)
 
@@ -529,7 +537,7 @@ class Audit:
         shipped = [
             (row.grades, row.results[at].output) for row in rows if row.grades and row.results
         ]
-        return replace(report, errors=breakdown_of(shipped))
+        return replace(report, errors=count_errors(shipped))
 
 
 def _with_added(value: bytes, _: Head, entry: Entry) -> Entry:
@@ -542,11 +550,11 @@ def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) 
         raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
     shown = decode_output(row.outputs[row.shown])
     if fields:
-        return encode_output(Draft(shown, (), Shape.decode(row.shape)).answered(fields))
+        return encode_output(Draft(shown, (), Shape.decode(row.shape)).with_answers(fields))
     return entered_value(value, shown)
 
 
-def _counted(rows: list[AuditRow]) -> list[AuditRow]:
+def _labelled_prefix(rows: list[AuditRow]) -> list[AuditRow]:
     """Return the rows before the first unlabelled row, because skipping hard rows is a bias."""
     return list(itertools.takewhile(lambda row: not row.needs_label, rows))
 

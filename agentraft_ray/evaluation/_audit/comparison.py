@@ -20,14 +20,14 @@ from agentraft_ray.batch._quality.comparer import (
     compare_batches,
     draw_field,
     is_graded,
-    last_shape,
     read_draw,
+    read_output_shape,
 )
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._quality.pairs import Pair, PairReader, Side
-from agentraft_ray.batch._rows.right_answers import labelled
+from agentraft_ray.batch._rows.right_answers import add_label
 from agentraft_ray.checkpoint._batches.right_answers import LAST_STEP, RightAnswer
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Head, Transaction
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
@@ -122,7 +122,7 @@ class ComparisonAudit:
         if type(size) is not int or not 1 <= size <= MAX_SIZE:
             raise InvalidConfig(f"size must be from 1 to {MAX_SIZE:,}, got {size!r}.")
         reader = await self._reader()
-        check_shapes(await last_shape(reader.old), await last_shape(reader.new))
+        check_shapes(await read_output_shape(reader.old), await read_output_shape(reader.new))
         known = await read_draw(reader)
         if known is None or again:
             draw = DifferenceDraw(secrets.token_hex(8), size, known.number + 1 if known else 1)
@@ -212,7 +212,7 @@ class ComparisonAudit:
         if choice is None:
             right, marks = await _judged_by_value(reader, pair, value)
         else:
-            right, marks = _judged_by_choice(_shuffled(draw, pair), choice)
+            right, marks = _judged_by_choice(_shuffle_sides(draw, pair), choice)
         logs = self._client.logs
         item = f"label {reader.old.run_id(pair.old.entry)}"
         holder = secrets.token_hex(8)
@@ -237,7 +237,7 @@ class ComparisonAudit:
         value = side.own.data if is_right else label.value
         if side.own.data is not None and side.step == LAST_STEP and not is_experiment(table.name):
             reader = AuditReader(self._client, table)
-            row = await reader.drawn(side.entry, Sample(), None)
+            row = await reader.read_drawn_row(side.entry, Sample(), None)
             row.shown = row.add(side.own.data)  # A reviewer may have replaced it since.
             made = await reader.decision(row, by, is_right=is_right)
             correction = None if is_right or row.effects else value
@@ -245,7 +245,7 @@ class ComparisonAudit:
         known = side.entry.right_answer(side.step)
         entry = await table.update(
             side.entry.position,
-            lambda _, now: labelled(
+            lambda _, now: add_label(
                 now,
                 value,
                 label.marks,
@@ -257,7 +257,7 @@ class ComparisonAudit:
                 is_revision=known is not None and known.draw == label.draw,
             ),
         )
-        entry = await (await Grader.of(self._client, table, compiled)).graded(entry)
+        entry = await (await Grader.of(self._client, table, compiled)).grade_row(entry)
         if not is_experiment(table.name):
             grader = RowGrader(self._client, table, compiled)
             await note_answers(SampleStore(table), grader, [entry])
@@ -277,22 +277,22 @@ class ComparisonAudit:
     async def _pending(self, reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
         """Yield the drawn rows that need a label. If none does, look for rows that have changed."""
         is_complete = True
-        async for pair in _unlabelled(reader, draw):
+        async for pair in _unlabelled_pairs(reader, draw):
             is_complete = False
             yield pair
         if is_complete:
-            async for pair in _unlabelled(reader, await self._list(reader, draw, draw)):
+            async for pair in _unlabelled_pairs(reader, await self._list(reader, draw, draw)):
                 yield pair
 
     async def _drawn_pair(self, reader: PairReader, draw: DifferenceDraw, row_id: str) -> Pair:
-        position = await reader.position_of(row_id)
+        position = await reader.find_position(row_id)
         async for pair in _pairs(reader, [it for it in draw.rows if it[0] == position]):
             return pair
         raise InvalidConfig(f"row_id must be a drawn row that differs, got {row_id!r:.150}.")
 
     async def _item(self, reader: PairReader, draw: DifferenceDraw, pair: Pair) -> ComparisonItem:
-        first, second = _shuffled(draw, pair)
-        inputs, given = await AuditReader(self._client, reader.old).task_of(pair.old.entry)
+        first, second = _shuffle_sides(draw, pair)
+        inputs, given = await AuditReader(self._client, reader.old).read_task(pair.old.entry)
         return ComparisonItem(
             row_id=pair.old.entry.id or "",
             inputs=inputs,
@@ -302,7 +302,7 @@ class ComparisonAudit:
             effects=(tuple(first.effects), tuple(second.effects)),
             step=first.step or None,
             encoded=(first.own.data, second.own.data),
-            shape=reader.grader_for(pair).shape.encode(),
+            shape=reader.get_grader(pair).shape.encode(),
         )
 
 
@@ -311,18 +311,18 @@ async def _pairs(reader: PairReader, rows: list[tuple[int, int]]) -> AsyncIterat
         chunk = rows[start : start + CHUNK_ROWS]
         old = await reader.old.entries([at for at, _ in chunk])
         new = await reader.new.entries([at for _, at in chunk])
-        for pair in await reader.pairs(list(zip(old, new, strict=True))):
+        for pair in await reader.read_pairs(list(zip(old, new, strict=True))):
             if pair.differs:
                 yield pair
 
 
-async def _unlabelled(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
+async def _unlabelled_pairs(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
     async for pair in _pairs(reader, draw.rows):
-        if not is_graded(await reader.grades(pair)):
+        if not is_graded(await reader.grade_pair(pair)):
             yield pair
 
 
-def _shuffled(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:
+def _shuffle_sides(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:
     """Return the sides in their shown order. The end of the rank is independent of its start."""
     return (pair.new, pair.old) if draw.rank(pair.new.entry.key)[-1] % 2 else (pair.old, pair.new)
 
@@ -358,8 +358,8 @@ async def _judged_by_value(
         raise InvalidConfig("A row with effects must be labelled with a choice.")
     shown = _plain(pair.old if pair.old.own.has_passed else pair.new)
     answer = RightAnswer(entered_value(value, shown), is_exact=True)
-    grader = reader.grader_for(pair)
-    task = await grader.task(pair.new.entry)
+    grader = reader.get_grader(pair)
+    task = await grader.read_task(pair.new.entry)
     marks = {
         side.mark: await grader.grade(side.own.data, [], answer, task) == "right"
         for side in pair
