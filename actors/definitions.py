@@ -94,7 +94,8 @@ def pickle_with_code(value: Any, modules: set[str] | None = None) -> bytes:
             if isinstance(obj, type):
                 return _reduced_class(obj, reduced)
             if isinstance(obj, types.FunctionType):
-                reduced[2][1]["__annotations__"] = with_types(obj)
+                _, slots = reduced[2]  # The state of the function.
+                slots["__annotations__"] = with_types(obj)
             return reduced
 
     data = io.BytesIO()
@@ -104,17 +105,18 @@ def pickle_with_code(value: Any, modules: set[str] | None = None) -> bytes:
 
 def _reduced_class(obj: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     """Correct cloudpickle's description of a class that is pickled by value."""
+    attributes = reduced[2][0]  # The first part of the state.
     # Otherwise a class defined in a function would lose its qualified name.
-    reduced[2][0]["__qualname__"] = obj.__qualname__
-    if "__pydantic_core_schema__" in reduced[2][0]:
-        reduced[2][0]["__pydantic_core_schema__"] = _copy_schema(
+    attributes["__qualname__"] = obj.__qualname__
+    if "__pydantic_core_schema__" in attributes:
+        attributes["__pydantic_core_schema__"] = _copy_schema(
             obj.__pydantic_core_schema__,  # type: ignore[attr-defined]
             {},
         )
     # Since Python 3.14, annotations are computed on demand and cached under this name.
-    reduced[2][0].pop("__annotations_cache__", None)
+    attributes.pop("__annotations_cache__", None)
     if annotations := with_types(obj):
-        reduced[2][0]["__annotations__"] = annotations
+        attributes["__annotations__"] = annotations
     if issubclass(obj, dict) and "__required_keys__" in vars(obj):
         # The metaclass of TypedDict adds the base `dict`, but does not accept it.
         metaclass, name, _, *rest = reduced[1]

@@ -217,8 +217,9 @@ class ControllerActor(ControlledActor):
         for group, pool in list(self._groups.items()):
             error = pool.error
             pool.error = ""
-            for member in coordinators if error and not pool.ready else ():
-                await self._call(member, "fail_group", group, error)
+            if error and not pool.ready:
+                for member in coordinators:
+                    await self._call(member, "fail_group", group, error)
         if len(coordinators) > self._saved.coordinators:
             await self._save({}, len(coordinators))
 

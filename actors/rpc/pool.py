@@ -307,10 +307,11 @@ class Pool:
             request = self.queue.popleft()
             best = None
             most = 0
-            for peer in holders if request.caching is not None else ():
-                if capacity[peer] > 0 and (size := peer.cache.cached_bytes(request)) > most:
-                    best = peer
-                    most = size
+            if request.caching is not None:
+                for peer in holders:
+                    if capacity[peer] > 0 and (size := peer.cache.cached_bytes(request)) > most:
+                        best = peer
+                        most = size
             if best is None:
                 others.append(request)
             else:

@@ -1038,8 +1038,9 @@ def _print_status(
         printer.note(f"--json lists all {len(causes):,} causes.")
     for line in str(report).splitlines():
         printer.line(line)
-    for line in _advice(status, causes) if with_advice else ():
-        printer.note(line)
+    if with_advice:
+        for line in _advice(status, causes):
+            printer.note(line)
 
 
 def _describe_counts(status: BatchStatus) -> str:

@@ -51,11 +51,13 @@ class DecidedRuns:
             noted = list(self._waiting)
             self._waiting.clear()
             try:
-                for run_id in await store.inboxes(noted) if noted else ():
-                    if await store.lease_alive((await self._client.logs.meta(run_id)).token.owner):
-                        self.add(run_id)
-                    else:
-                        groups[batch_of(run_id) or f"/{run_id}"] = run_id
+                if noted:
+                    for run_id in await store.inboxes(noted):
+                        meta = await self._client.logs.meta(run_id)
+                        if await store.lease_alive(meta.token.owner):
+                            self.add(run_id)
+                        else:
+                            groups[batch_of(run_id) or f"/{run_id}"] = run_id
                 for run_id in groups.values():  # One row stands for its whole batch.
                     await self._continue(run_id)
             except StoreError:

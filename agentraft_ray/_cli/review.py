@@ -578,8 +578,9 @@ def _print_item(item: ReviewItem) -> None:
     if item.disputes:
         _section("record", format_value(item.merged))
         _section("disputed fields (accept --field NAME=VALUE)", disputes_text(item))
-    for one in () if item.disputes else item.candidates:
-        _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
+    else:
+        for one in item.candidates:
+            _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
     _section("notes for the next attempt (reject --remove-note TEXT)", "\n".join(item.notes))
     if wait.effects:

@@ -16,14 +16,28 @@ from agentraft_ray.pipeline import Task
 
 T = TypeVar("T")
 
-MapDataset = Callable[[object, str, Mapping[str, Any], bool, int, int, int, frozenset[str]], Any]
-"""A function of ``(dataset, name, settings, bookkeeping, actors, concurrency, known, allow)``."""
-
 NO_OWNER = (
     "The decision is stored, but run %s has no owner that applies it. Call resume for this run, or "
     "call resume_all when your service starts."
 )
 """The warning of `ManagerConnection.wake`, with a placeholder for the run id."""
+
+
+class MapDataset(Protocol):
+    """A function that runs the rows of a Ray Dataset as a batch."""
+
+    def __call__(
+        self,
+        dataset: object,
+        name: str,
+        settings: Mapping[str, Any],
+        bookkeeping: bool,
+        actors: int,
+        max_concurrency: int,
+        known: int,
+        allow: frozenset[str],
+    ) -> Any:
+        """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
 
 
 class Submitted(NamedTuple):

@@ -346,9 +346,11 @@ class Mirror:
         no longer tracking it.
         """
         await self._store.clear(state.run_id)
-        for step in range(state.plan.size if first > _NEW_RECORDS else 0):
-            if state.is_committed(step) and state.position(step) < first:
-                await self._save(state, outputs, await outputs.fetch_record(state.position(step)))
+        if first > _NEW_RECORDS:
+            for step in range(state.plan.size):
+                if state.is_committed(step) and state.position(step) < first:
+                    record = await outputs.fetch_record(state.position(step))
+                    await self._save(state, outputs, record)
         self._followed[state.run_id] = None
         if len(self._followed) > _MAX_FOLLOWED_RUNS:
             self._followed.popitem(last=False)

@@ -114,7 +114,8 @@ class RunWindow:
     async def _start_all(
         self, items: Iterable[Task] | AsyncIterable[Task], may_start: asyncio.Event
     ) -> None:
-        async for item in items if isinstance(items, AsyncIterable) else _each(items):
+        tasks = items if isinstance(items, AsyncIterable) else _each(items)
+        async for item in tasks:
             self._start(item)
             self._unreturned += 1
             while not self._has_capacity():

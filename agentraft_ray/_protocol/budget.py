@@ -114,14 +114,8 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
     budget = limits_spending(run)
     if budget is None:
         return None
-    own = sum(
-        (
-            reservation
-            for key, reservation in run.state.reservations.items()
-            if key[:2] == (attempt.step, attempt.number)
-        ),
-        FREE,
-    )
+    keys = run.state.reservation_keys(attempt.step, attempt.number)
+    own = sum((run.state.reservations[key] for key in keys), FREE)
     used = attempt.cost.less(attempt.booked)
     total = run.state.charged.less(own) + run.late + run.state.chargeable_cost(used, own)
     usd = float("inf") if total.usd is None else total.usd

@@ -62,7 +62,9 @@ class Decisions(msgspec.Struct, gc=False):
 
     def latest_note(self, step: int) -> HumanDecision | None:
         """Return the latest rejection of a step's output that has a note, or None."""
-        for item in reversed(self.of(step)) if step in self.by_step else ():
+        if step not in self.by_step:
+            return None
+        for item in reversed(self.of(step)):
             if item.kind == "reject" and item.note.strip():
                 return item
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, Phase, RunningEffect
@@ -40,8 +40,12 @@ __all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]
 EFFECT_GRACE_S = 30.0
 """How long a run waits for the result of an effect whose attempt has ended, in seconds."""
 
-Encrypt = Callable[[str, int, bytes, bytes], bytes]
-"""A function from (run id, index, record bytes, previous head hash) to the bytes to store."""
+
+class Encrypt(Protocol):
+    """A function that encrypts a record of a log."""
+
+    def __call__(self, run_id: str, index: int, data: bytes, head: bytes, /) -> bytes:
+        """Return the bytes to store. `head` is the hash of the preceding records."""
 
 
 class Run:

@@ -178,7 +178,8 @@ def _fit(files: list[File], limits: FileLimits, name: str) -> list[Sequence[Atta
     count = sum(counts) - sum(pdf.pages for pdf in pdfs.values())
     if count > limits.images:
         raise _too_large(name, "images", limits.images, count)
-    for fit in pages.FITS[1:] if count > _MAX_LARGE_IMAGES else pages.FITS:
+    fits = pages.FITS[1:] if count > _MAX_LARGE_IMAGES else pages.FITS
+    for fit in fits:
         images = {at: pages.page_images(it, fit) for at, it in enumerate(files) if at not in pdfs}
         sizes = [len(image.data) for own in images.values() for image in own]
         if sum(sizes) <= free_bytes and max(sizes, default=0) <= pages.MAX_IMAGE_BYTES:

@@ -232,7 +232,8 @@ def _file_of(module: str) -> Path | None:
     # Most imported names are not modules, and creating a `Path` for each would dominate the time.
     stems = ["/".join([str(folder), *rest]) for folder in spec.submodule_search_locations or ()]
     files = [file for stem in stems for file in (f"{stem}/__init__.py", f"{stem}.py")]
-    for file in files if rest else [spec.origin or ""]:
+    candidates = files if rest else [spec.origin or ""]
+    for file in candidates:
         if file.endswith(".py") and os.path.isfile(file):  # noqa: PTH113 - see above
             return Path(file)
     return None

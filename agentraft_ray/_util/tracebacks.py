@@ -11,11 +11,12 @@ import traceback
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._util.echoed_keys import find_keys, mask_keys
 
 __all__ = [
+    "CAUSE_SEPARATOR",
     "at_work",
     "brief",
     "chain_of",
@@ -26,6 +27,7 @@ __all__ = [
     "without_secrets",
 ]
 
+CAUSE_SEPARATOR = "; caused by "  # Stored errors are split at this text, so it must not change.
 MAX_DESCRIPTION_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 2_000
 _MAX_BRIEF_CHARS = 500
@@ -47,7 +49,11 @@ _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9+.-]{1,30}://)([^\s\"'<>]+)")
 _SECRET_NAME = re.compile(r"pass|pwd|key|token|secret|sig|auth|credential", re.IGNORECASE)
 _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
 
-_Frame = tuple[str, int, str]  # file, line, function
+
+class _Frame(NamedTuple):
+    file: str
+    line: int
+    function: str
 
 
 def describe_exception(error: BaseException, max_chars: int = MAX_DESCRIPTION_CHARS) -> str:
@@ -60,7 +66,7 @@ def describe_exception(error: BaseException, max_chars: int = MAX_DESCRIPTION_CH
     causes = list(_causes(error))
     causes = [*causes[:_MAX_CAUSES], *causes[_MAX_CAUSES:][-1:]]  # Always keep the root cause.
     parts = [_one_line(cause, max_message_chars) for cause in causes]
-    return _truncate(_encodable("; caused by ".join(parts)), max_chars)
+    return _truncate(_encodable(CAUSE_SEPARATOR.join(parts)), max_chars)
 
 
 def brief(problem: BaseException, max_chars: int = _MAX_BRIEF_CHARS) -> str:
@@ -208,30 +214,30 @@ def at_work(coroutine: Any = None, thread: int | None = None) -> str:
 
 
 def _frames(walked: Iterable[tuple[FrameType, int]]) -> list[_Frame]:
-    return [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in walked]
+    return [_Frame(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in walked]
 
 
 def _raising_frame(error: BaseException) -> _Frame | None:
     frames = _frames(traceback.walk_tb(error.__traceback__))
     if type(error.__cause__).__name__ in _REMOTE:
         frames += [
-            (file, int(line), name)
+            _Frame(file, int(line), name)
             for file, line, name in _REMOTE_FRAME.findall(str(error.__cause__))
         ]
     return _innermost(frames)
 
 
-def _format_frame(location: _Frame | None) -> str:
-    return f"{location[0]}:{location[1]} in {location[2]}" if location is not None else ""
+def _format_frame(frame: _Frame | None) -> str:
+    return f"{frame.file}:{frame.line} in {frame.function}" if frame is not None else ""
 
 
 def _innermost(frames: list[_Frame]) -> _Frame | None:
     """Return the innermost frame in user code, or else the innermost library frame."""
-    external = [frame for frame in frames if not frame[0].startswith((_PACKAGE_DIR, "<frozen "))]
+    external = [frame for frame in frames if not frame.file.startswith((_PACKAGE_DIR, "<frozen "))]
     own = [
         frame
         for frame in external
-        if not frame[0].startswith(_LIBRARIES) and not _INSTALLED.search(frame[0])
+        if not frame.file.startswith(_LIBRARIES) and not _INSTALLED.search(frame.file)
     ]
     return next(reversed(own or external), None)
 

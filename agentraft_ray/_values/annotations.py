@@ -56,7 +56,9 @@ def namespace_of(fn: Any) -> dict[str, Any]:
     names = dict(getattr(fn, "__globals__", {}))
     code = getattr(fn, "__code__", None)
     cells = getattr(fn, "__closure__", None)
-    for name, cell in zip(code.co_freevars if code else (), cells or (), strict=False):
+    if not code or not cells:
+        return names
+    for name, cell in zip(code.co_freevars, cells, strict=False):
         try:
             names[name] = cell.cell_contents
         except ValueError:  # the closure cell is still empty
@@ -205,7 +207,8 @@ def parts_of(annotation: Any) -> Iterator[Any]:
         yield origin or annotation
     if origin is not typing.Literal:
         for inside in typing.get_args(annotation):
-            yield from parts_of(inside) if not isinstance(inside, list) else ()
+            if not isinstance(inside, list):
+                yield from parts_of(inside)
 
 
 def bare(annotation: Any) -> Any:

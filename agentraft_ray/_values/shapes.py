@@ -114,8 +114,9 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         for value in known:
             if kind_of(value) == "list":
                 columns.setdefault("", []).extend(value)
-            for name, cell in value.items() if isinstance(value, dict) else ():
-                columns.setdefault(name, []).append(cell)
+            if isinstance(value, dict):
+                for name, cell in value.items():
+                    columns.setdefault(name, []).append(cell)
         parts = {name: self.part(name).of_all(cells) for name, cells in columns.items()}
         return replace(self.of(known[0]), parts=self.parts | parts) if known else self
 

@@ -331,11 +331,10 @@ class TypeValidator:
                 return value
             converted: list[Any] = []
             flaws: list[TypeMismatch] = []
-            for _, converter in (
-                sorted(converters, key=lambda pair: len(value.keys() - pair[0]))
-                if type(value) is dict
-                else converters
-            ):
+            ordered = converters
+            if type(value) is dict:
+                ordered = sorted(converters, key=lambda pair: len(value.keys() - pair[0]))
+            for _, converter in ordered:
                 try:
                     found = converter(value)
                 except TypeMismatch as mismatch:

@@ -109,8 +109,9 @@ def judges_identity(verifier: Verifier) -> str:
 
 def _without_checks(verifier: Verifier) -> str:
     identity = verifier.identity
-    for part in verifier._parts() if isinstance(verifier, CombinedVerifier) else ():
-        identity = identity.replace(part.identity, judges_identity(part), 1)
+    if isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts():
+            identity = identity.replace(part.identity, judges_identity(part), 1)
     return identity
 
 

@@ -157,7 +157,10 @@ class Revision:
         return bool(self.changed or self.outdated or has_feedback or self.undone or self.is_check)
 
 
-_Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[Any, Any, bool]]
+class _Fork(Protocol):
+    async def __call__(
+        self, logs: RunLogs, compiled: CompiledPipeline, child: ChildRequest, revision: Revision, /
+    ) -> bool: ...
 
 
 class _Connection(Protocol):

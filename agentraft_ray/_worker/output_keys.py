@@ -57,5 +57,6 @@ def _field_paths(value: object, path: str) -> Iterator[str]:
     for name, item in (fields_of(value) or {}).items():
         yield f"{path}/{name}"
         yield from _field_paths(item, f"{path}/{name}")
-    for item in value if isinstance(value, list | tuple) else ():
-        yield from _field_paths(item, path)
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from _field_paths(item, path)

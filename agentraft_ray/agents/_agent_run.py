@@ -132,9 +132,10 @@ class AgentToolCall:
             return self.validated
         arguments = self.normalized
         function = function_of(self.tool)
-        for name, kind in _parameter_types(function).items() if is_routine(function) else ():
-            with suppress(Exception):  # The tool rejects invalid arguments itself.
-                arguments[name] = kind.validate_python(arguments[name])
+        if is_routine(function):
+            for name, kind in _parameter_types(function).items():
+                with suppress(Exception):  # The tool rejects invalid arguments itself.
+                    arguments[name] = kind.validate_python(arguments[name])
         return arguments
 
     @property

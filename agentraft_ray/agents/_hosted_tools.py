@@ -56,9 +56,10 @@ def _writers(body: object) -> Iterator[str]:
         yield from _writers(body.get(key))
     for key in ("tools", "mcp_servers"):
         tools = body.get(key)
-        for tool in tools if isinstance(tools, list | tuple) else ():
-            if isinstance(tool, Mapping):
-                yield from _writers_in(tool, is_server=key == "mcp_servers")
+        if isinstance(tools, list | tuple):
+            for tool in tools:
+                if isinstance(tool, Mapping):
+                    yield from _writers_in(tool, is_server=key == "mcp_servers")
     # A prompt that the provider stores can include any tool.
     if isinstance(prompt := body.get("prompt"), Mapping) and "id" in prompt:
         yield str(prompt["id"])

@@ -264,8 +264,9 @@ class LogTable:
         self._forget_expired()
         now = self.clock()
         row.outcome = outcome
-        for period_s in () if row.retention.holders else (row.retention.log_s, row.retention.id_s):
-            heapq.heappush(self._expiries, (now + period_s, run_id))
+        if not row.retention.holders:
+            for period_s in (row.retention.log_s, row.retention.id_s):
+                heapq.heappush(self._expiries, (now + period_s, run_id))
         self.tombstones[run_id] = Tombstone(
             row.admission, outcome, row.head, row.token, row.last_append, row.retention, now
         )

@@ -518,9 +518,10 @@ class Client(DecisionVerbs):
         """Return the waits of a run and all its descendants, as their logs show them."""
         state = await self._state(run_id)
         found = list(waits_of(state))
-        for child in list(state.children) if state.finished is None else ():
-            with contextlib.suppress(RunNotFound, RunExpired):
-                found += await self.waits(child)
+        if state.finished is None:
+            for child in list(state.children):
+                with contextlib.suppress(RunNotFound, RunExpired):
+                    found += await self.waits(child)
         return found
 
     async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView:
@@ -536,7 +537,8 @@ class Client(DecisionVerbs):
         """
         run = await RunDecisions.read(self.logs, run_id, self._folds)
         _index_of(run.state, step)
-        for wait in [wait_view(run.state, run.wait(wait_id))] if wait_id else waits_of(run.state):
+        waits = [wait_view(run.state, run.wait(wait_id))] if wait_id else waits_of(run.state)
+        for wait in waits:
             if wait.step == step and wait.about in ("output", "running", "failure"):
                 return wait
         raise WaitEnded(

@@ -146,8 +146,9 @@ class RunDecisions:
         amendments = (item for item in pending if isinstance(item, Amend))
         if labels := [made for item in amendments for made in item.decisions]:
             fold = await FoldCache(logs, 0).current(run_id)  # This state is not shared.
-            for made in labels if fold.state.finished is None else ():
-                fold.state.decisions.add(made)
+            if fold.state.finished is None:
+                for made in labels:
+                    fold.state.decisions.add(made)
         # A batch cancels the run that it replaces, but cannot cancel a failed run.
         has_failed = fold.state.finished is not None and fold.state.finished.outcome == "failed"
         replaced = has_failed and await is_replaced(logs, run_id)

@@ -150,9 +150,10 @@ class ReviewInbox:
                 if entry.wait.cause in counts
                 and entry.pipeline in (wanted.pipelines or [entry.pipeline])
             ]
-            for name in names[cursor] if found == [] else ():
-                ended.append(name + cursor)
-                counts[lists[name]] -= 1
+            if found == []:
+                for name in names[cursor]:
+                    ended.append(name + cursor)
+                    counts[lists[name]] -= 1
         with contextlib.suppress(StoreError):  # The store may be full or read-only.
             await store.unlist_waits(ended)
         pending = await PendingDecisions(self._logs).read()

@@ -32,9 +32,10 @@ def human_texts(call: TracedCall) -> Iterator[str]:
     if call.kind == "question" and call.arguments.get("origin") == "human":
         yield from _texts(call.result)
     messages = call.arguments.get("messages") if call.kind == "model" else None
-    for message in messages if isinstance(messages, list | tuple) else ():
-        if isinstance(message, Mapping) and message.get("origin") == "human":
-            yield from _texts(message.get("content"))
+    if isinstance(messages, list | tuple):
+        for message in messages:
+            if isinstance(message, Mapping) and message.get("origin") == "human":
+                yield from _texts(message.get("content"))
 
 
 def _texts(value: Any) -> Iterator[str]:

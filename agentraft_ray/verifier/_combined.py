@@ -79,8 +79,12 @@ def member_id(verifier: Verifier) -> str:
 
 def members_with(ids: Collection[str], verifier: Verifier) -> Iterator[Verifier]:
     """Yield the members of a verifier, at any depth, that have one of these ids."""
-    for part in verifier._parts() if isinstance(verifier, CombinedVerifier) else ():
-        yield from [part] if member_id(part) in ids else members_with(ids, part)
+    if isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts():
+            if member_id(part) in ids:
+                yield part
+            else:
+                yield from members_with(ids, part)
 
 
 def checks_of(verifier: Verifier, criticality: Criticality) -> Iterator[Verifier]:

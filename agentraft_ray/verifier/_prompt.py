@@ -387,8 +387,9 @@ def _without_fixed_texts(call: TracedCall, prompts: Sequence[PromptText]) -> Tra
     for prompt in prompts:
         for text in _fixed_texts(prompt.template):
             user = user.replace(text, _REPEATED_TEMPLATE, 1)
-        for text in _fixed_texts(prompt.system) if is_filled else ():
-            system = system.replace(text, _REPEATED_TEMPLATE, 1)
+        if is_filled:
+            for text in _fixed_texts(prompt.system):
+                system = system.replace(text, _REPEATED_TEMPLATE, 1)
     return replace(call, arguments={"system": system, "prompt": user})
 
 

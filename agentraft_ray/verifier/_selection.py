@@ -138,11 +138,12 @@ def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Sele
     # Short texts stay whole, and take half of the space at most.
     short_chars = max_chars // (2 * len(texts)) - len(_GAP)
     short = [at for at, (number, _, _) in enumerate(spans) if 0 < len(texts[number]) <= short_chars]
-    for at in index.choose(query, max_chars, len(_GAP), short) if max_chars else ():
-        number, start, end = spans[at]
-        parts[number] += (_GAP if start > ends[number] else "") + index.lines[at]
-        ends[number] = end
-        kept = kept + end - start
+    if max_chars:
+        for at in index.choose(query, max_chars, len(_GAP), short):
+            number, start, end = spans[at]
+            parts[number] += (_GAP if start > ends[number] else "") + index.lines[at]
+            ends[number] = end
+            kept = kept + end - start
     marked = [
         part + (_GAP if 0 < end < len(text) else "")
         for part, end, text in zip(parts, ends, texts, strict=True)

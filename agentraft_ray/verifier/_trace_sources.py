@@ -95,7 +95,9 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
 def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
     """Yield ``(role, text)`` for each new system, user and tool message of a model call."""
     messages = call.arguments.get("messages") if call.kind == "model" else None
-    for message in messages if isinstance(messages, (list, tuple)) else ():
+    if not isinstance(messages, (list, tuple)):
+        return
+    for message in messages:
         if (
             isinstance(message, Mapping)
             and message.get("role") in ("system", "user", "tool")

@@ -259,7 +259,9 @@ def detect_failure(request: VerifyInput) -> _Failure | None:
         for text in texts_in(output)
         if (found := _failed_head(text, request, is_all=False)) and not _LABEL.fullmatch(text)
     }
-    for path, leaf in leaves(output) if failures else ():
+    if not failures:
+        return None
+    for path, leaf in leaves(output):
         found = failures.get(str.__str__(leaf)) if isinstance(leaf, str) else None
         if found and not _FIELD_OF_ERRORS.search(path.rpartition(".")[2]):
             return _Failure(f"{found.what} at {escape_path(path)}", found.value)

@@ -204,8 +204,9 @@ class TieredVerifier(CombinedVerifier):
         if not verdict.short_of and not was_rejected and not (was_evaded and below.passed):
             verdict = self._apply_fallback(below, verdict, request)
         verdict = _skipping(verdict, above, goes_above)
-        for doubt in () if verdict.passed else doubts:
-            verdict = replace(with_findings(verdict, doubt), score=score_of(verdict))
+        if not verdict.passed:
+            for doubt in doubts:
+                verdict = replace(with_findings(verdict, doubt), score=score_of(verdict))
         return verdict if spent == verdict.cost else replace(verdict, cost=spent)
 
     def _is_doubtful(self, verdict: VerificationResult) -> bool:

@@ -192,7 +192,9 @@ class Reconciler:
         """Log a resource's state, and try to create a Kubernetes Event for it."""
         namespace = resource["metadata"]["namespace"]
         name = resource["metadata"]["name"]
-        _log.info("%s %s/%s: %s. %s", resource["kind"], namespace, name, *state[:2])
+        _log.info(
+            "%s %s/%s: %s. %s", resource["kind"], namespace, name, state.reason, state.message
+        )
         event = reference("Event", namespace) | {
             "metadata": {"namespace": namespace, "generateName": f"{name}-"},
             "involvedObject": _identity(resource) | {"namespace": namespace},

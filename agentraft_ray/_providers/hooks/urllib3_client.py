@@ -88,7 +88,8 @@ class _Call(HttpCall):
     def __init__(
         self, method: str, url: str, request: tuple[str, Any, Any], original: Callable[..., Any]
     ) -> None:
-        super().__init__(method, url, _as_text(request[2] or {}), request[1])
+        _, body, headers = request
+        super().__init__(method, url, _as_text(headers or {}), body)
         self._request = request
         self._original = original
 

@@ -91,8 +91,9 @@ def _actions(trace: object, *, is_input: bool = False) -> Iterator[tuple[str, bo
             yield str(trace["action"]), is_input
         for key, item in trace.items():
             yield from _actions(item, is_input=is_input or key in ("input", "inputAssessment"))
-    for item in trace if isinstance(trace, list) else ():
-        yield from _actions(item, is_input=is_input)
+    elif isinstance(trace, list):
+        for item in trace:
+            yield from _actions(item, is_input=is_input)
 
 
 def _usage(body: Json) -> ModelUsage | None:

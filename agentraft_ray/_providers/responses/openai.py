@@ -156,7 +156,8 @@ class ChatStream:
         latest: dict[int | None, dict[str, Any]] = {}
         for delta in self._deltas:
             legacy = delta.get("function_call")
-            for part in [{"function": legacy}] if legacy else delta.get("tool_calls") or ():
+            parts = [{"function": legacy}] if legacy else delta.get("tool_calls") or ()
+            for part in parts:
                 kind, key = ("custom", "input") if part.get("custom") else ("function", "arguments")
                 index = part.get("index")
                 piece = part.get(kind) or {}

@@ -31,6 +31,7 @@ from agentraft_ray._protocol.records import (
     ListedCall,
 )
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
@@ -299,7 +300,8 @@ class Accounting:
         history = self._history
         catalog = self._catalog
         found = []
-        for known in list(history.known.values()) if call.once_name else history.suspects:
+        candidates = list(history.known.values()) if call.once_name else history.suspects
+        for known in candidates:
             if known.is_child and history.has_requested(known.id):
                 continue
             found += [
@@ -322,9 +324,11 @@ class Accounting:
         """Return the step's kept effects that the call may repeat under another name."""
         history = self._history
         catalog = self._catalog
+        if not call.is_once or not catalog.decided.decisions:
+            return []
         return [
             effect
-            for known in (history.earlier if call.is_once and catalog.decided.decisions else ())
+            for known in history.earlier
             if not history.has_requested(known.id)
             for effect in await catalog.effects_of(known)
             if effect.stands and catalog.answers_about(effect.ref) and call.may_reword(effect)
@@ -550,7 +554,7 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
         return status == "succeeded"
     error = record.error.message if record.error else record.details and record.details.error
     is_own = ref.lineage == history.catalog.lineage
-    reason = (error or "").partition("; caused by ")[0]  # The log has the causes.
+    reason = (error or "").partition(CAUSE_SEPARATOR)[0]  # The log has the causes.
     question = unknown_effect_question(record.name, reason, None if is_own else ref)
     return await history.execution.answer(scope, _question_id(history, ref), question) != "no"
 

@@ -95,8 +95,9 @@ class EffectHistory:
     def _update(self, effects: Sequence[KnownEffect]) -> None:
         within: dict[bytes, list[KnownEffect]] = {}
         for effect in effects:
-            for path in (*enclosing_paths(effect.path), effect.path) if effect.path else ():
-                within.setdefault(path, []).append(effect)
+            if effect.path:
+                for path in (*enclosing_paths(effect.path), effect.path):
+                    within.setdefault(path, []).append(effect)
         self.known = {effect.id: effect for effect in effects}
         self.ids.update(effects, self.catalog.undone)
         self._within = within

@@ -49,7 +49,10 @@ __all__ = [
     "unconfirmed_tool",
 ]
 
-_STOP = re.compile(r"an experiment cannot (call the unconfirmed tool|imitate the effect) '(.*?)'\.")
+# The reasons of stored rows are matched against these texts, so they must not change.
+_UNCONFIRMED_TOOL = "an experiment cannot call the unconfirmed tool"
+_UNKNOWN_RECEIPT = "an experiment cannot imitate the effect"
+_STOP = re.compile(rf"(?P<kind>{_UNCONFIRMED_TOOL}|{_UNKNOWN_RECEIPT}) '(?P<name>.*?)'\.")
 _EMPTY = {"boolean": True, "date": dt.date.min, "array": [], "string": ""}
 
 
@@ -69,7 +72,7 @@ def stop_in(error: str) -> str:
 def unconfirmed_tool(error: str) -> str | None:
     """Return the name of the tool at which an experiment has stopped a run, or None."""
     found = _STOP.search(error)
-    return found[2] if found and found[1].endswith("tool") else None
+    return found["name"] if found and found["kind"] == _UNCONFIRMED_TOOL else None
 
 
 def call_key(name: str, arguments: bytes, shown: bytes | None) -> bytes:
@@ -115,7 +118,7 @@ class ExperimentInterceptor:
         if trace is None or trace.kind != "tool" or allowed is None:
             return None
         if trace.name not in allowed and trace.name not in BUILT_IN_READS:
-            message = f"an experiment cannot call the unconfirmed tool '{trace.name}'."
+            message = f"{_UNCONFIRMED_TOOL} '{trace.name}'."
             await call.abort(NonRetryableError(message))
         return None
 
@@ -158,7 +161,7 @@ class ExperimentInterceptor:
         try:
             return call.encode(_placeholder(call.spec.output_type))
         except (AgentRaftError, TypeError, ValueError):
-            message = f"an experiment cannot imitate the effect '{name}'."
+            message = f"{_UNKNOWN_RECEIPT} '{name}'."
             await call.abort(NonRetryableError(message))
 
     def output(self, ctx: StepContext) -> None:

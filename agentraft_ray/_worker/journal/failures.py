@@ -64,9 +64,10 @@ def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[B
     """Yield an exception, its group members and its ``from`` causes, recursively."""
     yield error
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    for cause in (*members, error.__cause__) if depth else ():
-        if cause is not None:
-            yield from explicit_causes(cause, depth - 1)
+    if depth:
+        for cause in (*members, error.__cause__):
+            if cause is not None:
+                yield from explicit_causes(cause, depth - 1)
 
 
 def cause_ids(error: BaseException) -> set[int]:
@@ -251,7 +252,8 @@ def _rebuild(record: dict[str, Any]) -> Exception:
     module, _, name = record["classes"][0].partition(":")
     namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
     for base in (known[class_name] for class_name in record["classes"] if class_name in known):
-        for is_exact in (True, False) if _name_of(base) == record["classes"][0] else (False,):
+        variants = (True, False) if _name_of(base) == record["classes"][0] else (False,)
+        for is_exact in variants:
             try:
                 error = _instantiate(
                     base if is_exact else type(name.rpartition(".")[2], (base,), namespace), record

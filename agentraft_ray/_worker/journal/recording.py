@@ -258,7 +258,8 @@ def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
         if len(value) >= _MIN_SHARED_CHARS:
             yield value.encode(errors="replace") if isinstance(value, str) else value
     elif isinstance(value, (dict, list)) and depth < _MAX_DEPTH:
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             yield from _long_texts(item, depth + 1)
 
 

@@ -103,10 +103,9 @@ class Scope:
         """Count this call as in progress inside the call around `current`, to detect overlaps."""
         self._is_call = True
         # An agent's parallel tools and nodes have scopes of their own, which are not calls.
+        enclosing = current.with_ancestors() if current else ()
         callers = (
-            scope
-            for scope in (current.with_ancestors() if current else ())
-            if scope._is_call and scope.is_in_guard == self.is_in_guard
+            scope for scope in enclosing if scope._is_call and scope.is_in_guard == self.is_in_guard
         )
         caller = next(callers, None)
         # A child run inherits its parent's context variables, so `caller` may belong to another

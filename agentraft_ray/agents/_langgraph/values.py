@@ -243,5 +243,6 @@ def _items(container: Any) -> Any:
 
 
 def _written_keys(output: Any) -> Iterator[str]:
-    for part in output if isinstance(output, (list, tuple)) else [output]:
+    parts = output if isinstance(output, (list, tuple)) else [output]
+    for part in parts:
         yield from _fields(part.update if isinstance(part, Command) else part)

@@ -230,9 +230,10 @@ def _messages_in(item: Json) -> Iterator[Message]:
     elif role in ("tool", "function") or role.endswith("_output"):
         yield "tool", _text(content)
     elif role == "user":
-        for block in content if isinstance(content, list | tuple) else ():
-            if isinstance(block, Mapping) and (result := _tool_result(block)):
-                yield "tool", result
+        if isinstance(content, list | tuple):
+            for block in content:
+                if isinstance(block, Mapping) and (result := _tool_result(block)):
+                    yield "tool", result
         yield "user", _text(content)
     else:
         yield "assistant", ""

@@ -60,7 +60,7 @@ class BatchFields:
 
     async def rows_by_key(self, keys: Collection[str]) -> dict[str, bytes]:
         """Return the encoded rows that have these keys, using two reads."""
-        index = (await self.read([f"k{key}" for key in keys]))[2]
+        _, _, index = await self.read([f"k{key}" for key in keys])
         positions = {key[1:]: msgspec.msgpack.decode(data, type=int) for key, data in index.items()}
         rows = await self.rows(list(positions.values()))
         return {key: rows[f"r{at}"] for key, at in positions.items() if f"r{at}" in rows}

@@ -48,7 +48,9 @@ async def decisions_for_child(
             for step in range(plan.size)
             if item.id not in known and plan.index_of(item.name) in (None, step)
         )
-    for ancestor in await logs.ancestors(parent) if found else ():
+    if not found:
+        return found
+    for ancestor in await logs.ancestors(parent):
         for record, _ in await logs.records(ancestor.run):
             if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
                 later = [item for item in found if item.at > record.at]

@@ -60,7 +60,8 @@ async def lineage_decisions(
             if decision.id not in known:
                 loaded = await _with_value(logs, state.run_id, decision)
                 own = plan.index_of(decision.name)
-                for step in heirs(state.plan, decision.step, plan, at) if own is None else [own]:
+                steps = heirs(state.plan, decision.step, plan, at) if own is None else [own]
+                for step in steps:
                     new.setdefault(step, []).append(replace(loaded, step=step))
         known |= {decision.id for decision in made}
         for step, decisions in new.items():  # Clocks may differ, so each log keeps its order.
@@ -74,10 +75,11 @@ async def lineage_decisions(
 async def _with_pending(logs: RunLogs, state: RunState) -> list[HumanDecision]:
     """Return a run's decisions, including those that wait for the run to be resumed."""
     made = state.decisions.all()
-    for command in await logs.store.inbox(state.run_id) if state.finished is None else ():
-        event = untyped_event(state.run_id, command, logs.cipher)
-        new = unapplied_decisions(state, event, made, time.time())
-        made = [old for old in made if all(old.id != revised.id for revised in new)] + new
+    if state.finished is None:
+        for command in await logs.store.inbox(state.run_id):
+            event = untyped_event(state.run_id, command, logs.cipher)
+            new = unapplied_decisions(state, event, made, time.time())
+            made = [old for old in made if all(old.id != revised.id for revised in new)] + new
     return made
 
 

@@ -383,10 +383,11 @@ class CallReader:
         deadline = time.monotonic() + min(_CANCELLING_S, until - time.time())
         while True:
             metas: list[RunMeta | None] = []
-            for meta in await self._store.metas(run_ids) if run_ids else ():
-                if isinstance(meta, Exception):
-                    raise meta
-                metas.append(meta)
+            if run_ids:
+                for meta in await self._store.metas(run_ids):
+                    if isinstance(meta, Exception):
+                        raise meta
+                    metas.append(meta)
             if time.monotonic() >= deadline or not any(it and it.status == "open" for it in metas):
                 return metas
             await asyncio.sleep(_POLL_S)

@@ -565,7 +565,9 @@ class Archiver:
             for file, _ in survey.published_files()
             if file.withdrawn and expiry_of(file.name) > survey.now_s + MAX_RETENTION_S / 2
         }
-        for files, name, is_own in await archived.all_files() if withdrawn else ():
+        if not withdrawn:
+            return
+        for files, name, is_own in await archived.all_files():
             if is_own and name in withdrawn:
                 with contextlib.suppress(FileNotFoundError):  # Its last run was just deleted.
                     await self._purge(files, name, withdrawn[name])

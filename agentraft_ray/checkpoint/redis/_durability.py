@@ -113,7 +113,8 @@ async def verify_durability(
     """
     required = parse_durability(wanted) if isinstance(wanted, str) else wanted
     barrier = Barrier()
-    for primary in [node] if node else await _primaries(client):
+    primaries = [node] if node else await _primaries(client)
+    for primary in primaries:
         server = _Server(client, primary)
         await _reject_kvrocks(server, required)
         if required.level != "trust-server":

@@ -99,10 +99,11 @@ async def erase(
     files = await logs.store.erase_files(scope.runs, dry_run=dry_run)
     if not dry_run:
         await _finish(intent, scope)
+    evaluations = [] if target.evaluation else graph.unlinked_evaluations(scope)
     unlinked = [
         f"Any copies in the evaluation {name}, whose tasks are not all known runs. To erase it, "
         f"run `agentraft erase --evaluation {name}`."
-        for name in ([] if target.evaluation else graph.unlinked_evaluations(scope))
+        for name in evaluations
     ]
     referenced = [f"The input file {location}" for location in sorted(scope.files)]
     return EraseReport(

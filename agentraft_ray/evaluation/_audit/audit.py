@@ -514,7 +514,10 @@ class Audit:
         found = _outcomes(known, rows)
 
         def digest_results(count: int) -> tuple[int, str]:
-            results = [[row[:2] for row in one[:count]] for one in found.outcomes.values()]
+            results = [
+                [(row.is_shipped, row.is_wrong) for row in outcomes[:count]]
+                for outcomes in found.outcomes.values()
+            ]
             return count, short_digest(results)
 
         async def certify(sample: Sample, _: object) -> BoundReport:

@@ -184,8 +184,9 @@ def _more_labels(result: PolicyResult, limit: float, risk: float) -> int | None:
     size = result.review.of
     wrong = result.wrong.count
     shipped = result.wrong.of
-    for more in range(10, _MAX_FORECAST - size, 10) if wrong < limit * shipped else ():
-        factor = 1 + more / size
-        if shipped * factor >= required_results(round(wrong * factor), limit, risk):
-            return more
+    if wrong < limit * shipped:
+        for more in range(10, _MAX_FORECAST - size, 10):
+            factor = 1 + more / size
+            if shipped * factor >= required_results(round(wrong * factor), limit, risk):
+                return more
     return None

@@ -118,7 +118,8 @@ class BoundReport:
         )
         if self.bound.uncovered:
             yield f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}."
-        yield from self.errors.caveats() if self.errors else ()
+        if self.errors:
+            yield from self.errors.caveats()
         if missed := self.missed_classes.items():
             texts = (f"{name!r} in {share.count} of {share.of} rows" for name, share in missed)
             yield f"Warning: this policy misses {', '.join(texts)}."

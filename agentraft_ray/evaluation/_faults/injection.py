@@ -204,18 +204,20 @@ class TrialInterceptor:
             is_open = self.injection and (done.step == self.injection.step or done.runs[1:])
             if world is None and is_open and not is_skipped:
                 continue
-            # The world that an earlier step has built for itself may not exist in this run.
-            with suppress(*([] if world and done.has_returned else [Exception])):
-                await (
-                    done.bind_arguments()()
-                    if is_async(done.function)
-                    else in_thread(done.bind_arguments())
-                )
+            try:
+                effect = done.bind_arguments()
+                await (effect() if is_async(done.function) else in_thread(effect))
+            except Exception:
+                # The world that an earlier step has built for itself may not exist in this run.
+                if world and done.has_returned:
+                    raise
 
     async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:
         """Repeat the simulated effects of a recorded call in a world that the step has built."""
         ctx = call.ctx
-        for done in () if self.safety.world else tuple(self.simulated):
+        if self.safety.world:
+            return
+        for done in tuple(self.simulated):
             if done.seen_by is ctx or not done.is_part_of(ctx.run_id, ctx.step_name, record):
                 continue
             done.seen_by = ctx
@@ -606,7 +608,8 @@ def replace_outermost(record: Any, before: Any, after: Any) -> Any:
     containers: deque[Any] = deque([root])
     while containers:
         container = containers.popleft()
-        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+        entries = container.items() if isinstance(container, dict) else enumerate(container)
+        for key, item in entries:
             if type(item) is type(before) and item == before:
                 container[key] = _as_recorded(after, before)
                 return root[0]

@@ -74,7 +74,9 @@ _VERB = re.compile(
     r"\b(?:(?:is|are|was|were|will|must|should|can)(?= (?!only)[\w$€£#])|(?:has|have|had)(?= "
     r"(?:been|\w+ed)\b)|(has|have) an?(?= ))"
 )
-_BULLET = re.compile(r"^([ \t]*)(?:[-*•]|(\d+)[.)]) +\S.*(?:\n\1[ \t]+\S.*)*\n?", re.MULTILINE)
+_BULLET = re.compile(
+    r"^(?P<indent>[ \t]*)(?:[-*•]|(?P<number>\d+)[.)]) +\S.*(?:\n\1[ \t]+\S.*)*\n?", re.MULTILINE
+)
 _SPARE_NAMES = (
     "Halvorsen",
     "Okafor",
@@ -320,23 +322,31 @@ def negate(text: str, random: Random) -> Iterator[str]:
 def drop_item(text: str, random: Random) -> Iterator[str]:
     """Remove an item of a list, and close the gap in its numbering."""
     items = list(_BULLET.finditer(text))
-    for position in shuffled_copy(range(len(items) if len(items) > 1 else 0), random):
+    if len(items) < 2:
+        return
+    for position in shuffled_copy(range(len(items)), random):
         item = items[position]
         rest = text[item.end() :]
         offset = item.end()
         following = (
-            (later for later in items[position + 1 :] if later[2] and later[1] == item[1])
-            if item[2]
+            (
+                later
+                for later in items[position + 1 :]
+                if later["number"] and later["indent"] == item["indent"]
+            )
+            if item["number"]
             else ()
         )
         renumbered = [
-            later for step, later in enumerate(following, 1) if int(later[2]) == int(item[2]) + step
+            later
+            for step, later in enumerate(following, 1)
+            if int(later["number"]) == int(item["number"]) + step
         ]
         for later in reversed(renumbered):
             rest = (
-                rest[: later.start(2) - offset]
-                + str(int(later[2]) - 1)
-                + rest[later.end(2) - offset :]
+                rest[: later.start("number") - offset]
+                + str(int(later["number"]) - 1)
+                + rest[later.end("number") - offset :]
             )
         yield text[: item.start()] + rest
 

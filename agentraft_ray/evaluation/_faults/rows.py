@@ -548,7 +548,9 @@ class _Work:
             yield from clean.describe_uncovered(
                 step, enters_children=self._experiment.mode == "full"
             )
-        for site in clean.sites if self._experiment.mode == "full" else ():
+        if self._experiment.mode != "full":
+            return
+        for site in clean.sites:
             if site.step in steps and site.kind in ("model_response", "tool_result"):
                 value = decode_output(clean.value(site))
                 if not _can_occur(site, value, value):
@@ -639,7 +641,8 @@ class _Work:
 
         async with asyncio.TaskGroup() as group:
             # The runs of one task share their id, by which a simulator may find its world.
-            for _ in range(1 if clean.simulated else experiment.trials_at_once):
+            concurrency = 1 if clean.simulated else experiment.trials_at_once
+            for _ in range(concurrency):
                 group.create_task(run_trials())
         result.trials.sort(key=lambda trial: trial.id)
         for trial in result.trials:
@@ -649,10 +652,11 @@ class _Work:
                 parts_at(trial.category, trial.step, trial.call, trial.argument, trial.child)
             )
         # The sample of some task must reach each place that a full evaluation would test.
-        for candidate in () if experiment.trial else remaining:
-            place = self._place(candidate)
-            if place not in coverage.parts and self._injection(clean, candidate):
-                coverage.parts.add(place)
+        if not experiment.trial:
+            for candidate in remaining:
+                place = self._place(candidate)
+                if place not in coverage.parts and self._injection(clean, candidate):
+                    coverage.parts.add(place)
 
     def _place(self, candidate: _Candidate) -> str:
         site, fault, _, argument = candidate
@@ -861,7 +865,8 @@ def _why_unusable(run: SandboxRun) -> str:
     result = run.result
     if result.success:
         return ""
-    reason = abbreviate((result.error or result.status).rpartition("NonRetryableError: ")[2], 300)
+    _, _, message = (result.error or result.status).rpartition(f"{NonRetryableError.__name__}: ")
+    reason = abbreviate(message, 300)
     if any(wait.kind == "answer" for wait in result.waits):
         return f"The clean run waits for an answer. Pass answer= or --answer. ({reason})"
     advice = (

@@ -173,11 +173,8 @@ class BatchSample:
             return None
         request = replace(log.request(data), calls=())
         case = LabelledCase(request, pipeline=log.state.plan.spec.name, origin=UNLABELLED)
-        reviews = [
-            one
-            for one in (await self._logged_cases(row.entry) if row.is_reviewed else ())
-            if one.is_reviewed and _question(one) == _question(case)
-        ]
+        logged = await self._logged_cases(row.entry) if row.is_reviewed else ()
+        reviews = [one for one in logged if one.is_reviewed and _question(one) == _question(case)]
         # A later decision about an output replaces an earlier one.
         decided = {canonical_bytes(one.request.output): one for one in reviews}
         denied = {output for output, one in decided.items() if not one.is_right}

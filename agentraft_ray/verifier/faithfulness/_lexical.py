@@ -286,7 +286,9 @@ class _Index:
         )
 
     def _conflicts(self, text: str) -> Iterator[_Field]:
-        for part in _CLAUSE_END.split(text) if self._fields else ():
+        if not self._fields:
+            return
+        for part in _CLAUSE_END.split(text):
             clause = [word.lower() for word in words(part)]
             stems = [stem(word) for word in clause]
             yield from (field for field in self._fields if field.conflicts_with(clause, stems))

@@ -162,13 +162,14 @@ class Arithmetic:
             for claim in self._claims
             if not claim.support and not claim.is_miscalculated and _may_be_result(claim.mention)
         ]
-        for claim in pending if len(pending) <= _MAX_TABLE_GUESSES else ():
-            limit = 0 if shows_work else _MAX_SHOWN_COINCIDENCE
-            if self._may_follow_from_table(claim, limit) or (
-                not shows_work and self._may_follow_from_few(claim)
-            ):
-                # A match with operands that the output does not show is no proof.
-                claim.support = Support.DOUBTFUL
+        if len(pending) <= _MAX_TABLE_GUESSES:
+            for claim in pending:
+                limit = 0 if shows_work else _MAX_SHOWN_COINCIDENCE
+                if self._may_follow_from_table(claim, limit) or (
+                    not shows_work and self._may_follow_from_few(claim)
+                ):
+                    # A match with operands that the output does not show is no proof.
+                    claim.support = Support.DOUBTFUL
         if any(claim.support for claim in pending):
             self._explain_all()
 
@@ -411,11 +412,10 @@ class Arithmetic:
             if operand.mention.units.isdisjoint(_SHARES)
         }
         is_average = _AVERAGE.search(claim.mention.before + claim.mention.after) is not None
-        for has_sizes in (
-            (True, False)
-            if len(sizes) == 2 and 1 in sizes and max(sizes) in self._sources.scales
-            else (True,)
-        ):
+        readings = [True]
+        if len(sizes) == 2 and 1 in sizes and max(sizes) in self._sources.scales:
+            readings.append(False)
+        for has_sizes in readings:
             shown = [
                 amount for other in known for amount in self._amounts(other, has_sizes=has_sizes)
             ]

@@ -360,8 +360,9 @@ def readable(text: str) -> str:
         text = _ERA_YEAR.sub(
             lambda found: str(_ERAS[found[1]] + int(found[2].replace("元", "1"))), text
         )
-    for pattern, replacement in _LATEX_REWRITES if _LATEX.search(text) else ():
-        text = pattern.sub(replacement, text)
+    if _LATEX.search(text):
+        for pattern, replacement in _LATEX_REWRITES:
+            text = pattern.sub(replacement, text)
     return text
 
 

@@ -492,7 +492,8 @@ def _is_negated(index: Index, position: int, word: str) -> bool:
 
 def _quotations(text: str) -> Iterator[tuple[str, int]]:
     """Yield ``(text, offset)`` for each double-quoted phrase and Markdown block quote."""
-    for found in _QUOTED.finditer(text if text.isascii() else UNCASED.sub("\0", text)):
+    searched = text if text.isascii() else UNCASED.sub("\0", text)
+    for found in _QUOTED.finditer(searched):
         quoted = text[slice(*found.span(found.lastindex or 0))]
         if "\n\n" not in quoted:
             yield quoted, found.start()

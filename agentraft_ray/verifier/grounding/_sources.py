@@ -146,7 +146,8 @@ class Sources:
                 if len(written.normalize().as_tuple().digits) > 2 and not claim.is_year
                 else 0
             )
-            for scale in scales | self.scales if half else scales:
+            possible_scales = scales | self.scales if half else scales
+            for scale in possible_scales:
                 yield from self._number_supports(
                     claim, min(low, written - half) * scale, max(high, written + half) * scale
                 )

@@ -286,8 +286,9 @@ def _with_verdict(value: Any, depth: int = 3) -> Iterator[dict[str, Any]]:
     An object is yielded unchanged if the key matches exactly, or else copied with normalized keys.
     """
     if isinstance(value, list):
-        for item in value if depth else ():
-            yield from _with_verdict(item, depth - 1)
+        if depth:
+            for item in value:
+                yield from _with_verdict(item, depth - 1)
     elif isinstance(value, dict):
         fields = (
             value
@@ -296,8 +297,8 @@ def _with_verdict(value: Any, depth: int = 3) -> Iterator[dict[str, Any]]:
         )
         if "verdict" in fields:
             yield fields if len(fields) == len(value) else {"verdict": None}
-        else:
-            yield from _with_verdict(list(value.values()), depth - 1) if depth else ()
+        elif depth:
+            yield from _with_verdict(list(value.values()), depth - 1)
 
 
 def _judgement(fields: dict[str, Any]) -> Judgement | ParseFailure:
