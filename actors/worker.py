@@ -260,7 +260,7 @@ class WorkerActor(RequestActor):
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._get_or_create_runner)
         lenders.add(self)
-        self._is_doomed = False  # True if a step has timed out and may still be running.
+        self._must_restart = False  # True if a step has timed out and may still be running.
 
     async def evacuate(self) -> None:
         """Drain, and hand back the steps of all clients."""
@@ -409,7 +409,7 @@ class WorkerActor(RequestActor):
                     return
             # The thread of a suspended or cancelled step usually ends shortly afterwards. Another
             # step may already be running here, so exit only if a thread is still stuck.
-            if not returned.is_set() or self._overdue_threads() or self._is_doomed:
+            if not returned.is_set() or self._overdue_threads() or self._must_restart:
                 self._leave(1)
 
         threading.Thread(target=watch, name="agentraft step watchdog", daemon=True).start()
@@ -419,10 +419,10 @@ class WorkerActor(RequestActor):
             returned.set()
             if not self._overdue_threads():
                 stopped.set()
-                self._is_doomed = False
+                self._must_restart = False
 
     def _accepts(self) -> bool:
-        return not self._is_doomed and super()._accepts()
+        return not self._must_restart and super()._accepts()
 
     def waits(self, request: Request) -> None:
         """Start the timeout timer of an async step that did not finish immediately."""
@@ -494,7 +494,7 @@ class WorkerActor(RequestActor):
         if (
             self._ends_after_s is not None and not running.is_suspended
         ):  # This process may exit soon, so return its queued requests.
-            self._is_doomed = True
+            self._must_restart = True
             self._forget(self._jobs.take_back())
         self._end(request, Answered(request.message.ticket, running.interruption_event()))
 

@@ -71,7 +71,7 @@ class ControllerActor(ControlledActor):
         self._pools: dict[str, ActorPool] = {}  # By role.
         self._groups: dict[str, ActorPool] = {}
         self._published: dict[str, tuple[object, CoordinatorSettings]] = {}
-        self._verdicts_flowed_at_s = time.monotonic()
+        self._no_backlog_at_s = time.monotonic()
         self._restored = asyncio.Event()
         self._lease = deployment_lease(shared.cluster)
         ttl_s = shared.limits.lease_ttl_s
@@ -198,11 +198,11 @@ class ControllerActor(ControlledActor):
         # While the workers wait for a node too, the verifier can start on that node.
         workers = self._pools["worker"]
         if not totals["waiting_verdicts"] or (workers.staying and not workers.ready):
-            self._verdicts_flowed_at_s = time.monotonic()
+            self._no_backlog_at_s = time.monotonic()
         self._reconciler.is_idle = not totals["active"]
         await self._reconciler.reconcile()
         # Nothing is committed while workers occupy the CPUs that a verifier is waiting for.
-        is_stalled = time.monotonic() - self._verdicts_flowed_at_s > _STALL_S
+        is_stalled = time.monotonic() - self._no_backlog_at_s > _STALL_S
         if is_stalled and verifiers.is_starved and verifiers.spec.options:
             _log.warning("No node has room for a verifier, so it starts without reserving CPUs.")
             verifiers.spec = replace(verifiers.spec, options={})

@@ -60,7 +60,7 @@ class Sizer:
 
     def __init__(self, size: int, now_s: float) -> None:
         self._peaks = deque([(now_s, size)])  # Times increase and sizes decrease.
-        self._calm_at_s = now_s
+        self._unsaturated_at_s = now_s
 
     def size(
         self, spec: PoolSpec, ready: Sequence[Usage], waiting: int, now_s: float, idle_s: float
@@ -86,7 +86,7 @@ class Sizer:
         requests = waiting + sum(usage.requests for usage in ready)
         load = sum(usage.load for usage in ready if usage.requests)
         if load <= SATURATED * count:
-            self._calm_at_s = now_s
-        if now_s - self._calm_at_s >= _SUSTAINED_S:
+            self._unsaturated_at_s = now_s
+        if now_s - self._unsaturated_at_s >= _SUSTAINED_S:
             return min(requests, count + 1 if spec.has_fixed_names else 2 * count)
         return max(min(requests, 1), min(count, math.ceil(load / _TARGET_LOAD)))

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.records import CallRecorded, Record, SampleKept, StepCommitted
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint._log.inherited_decisions import heirs
+from agentraft_ray.checkpoint._log.inherited_decisions import replacement_steps
 from agentraft_ray.taxonomy import FREE
 
 __all__ = ["copied_samples"]
@@ -22,7 +22,7 @@ def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> l
     if not any(step.votes for step in plan.spec.block):
         return copies
     for kept in _all_samples(origin.run_id, records):
-        for step in heirs(origin.plan, kept.step, plan, plan.size - 1):
+        for step in replacement_steps(origin.plan, kept.step, plan, plan.size - 1):
             # The samples of a removed step must not replace those of a remaining step.
             is_other = origin.plan.index_of(plan.name(step)) not in (None, kept.step)
             is_kept = fork.is_committed(step) or step in fork.checks

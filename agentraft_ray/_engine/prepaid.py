@@ -8,7 +8,7 @@ from agentraft_ray._protocol.messages import RunStep
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.batch_fields import BatchFields
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.stored_value import despite_outage
+from agentraft_ray.checkpoint._log.stored_value import retry_during_outage
 
 __all__ = ["with_prepaid_reply"]
 
@@ -23,7 +23,7 @@ async def with_prepaid_reply(logs: RunLogs, state: RunState, command: RunStep) -
     if is_later or state.task.parent or state.plan.parents(step):
         return command
     batch, key, *_ = state.run_id.split(".")
-    for reply in await despite_outage(lambda: BatchFields(logs, batch).replies(key)):
+    for reply in await retry_during_outage(lambda: BatchFields(logs, batch).replies(key)):
         if (reply.step, reply.sample) == (state.plan.name(step), command.sample) and not reply.job:
             return replace(command, replay=replace(command.replay, prepaid=reply))
     return command

@@ -711,13 +711,13 @@ class Scheduler(Generic[R]):
                     elif commands:
                         self._act(run, commands, self.clock())
                     else:
-                        self._rest(run)
+                        self._handle_idle_run(run)
                 except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                     self._drop_broken(run, error)
             if has_appends:
                 self.host.on_append()
 
-    def _rest(self, run: R) -> None:
+    def _handle_idle_run(self, run: R) -> None:
         """Handle a run with no pending work: finish it, set its timer or report its wait."""
         if run.state.finished is not None:
             self._leave(run)

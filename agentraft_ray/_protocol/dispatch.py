@@ -36,10 +36,10 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.votes import (
     Poll,
+    count_stage,
     describe_unusable,
     missing_votes,
     needs_field_count,
-    standing,
 )
 from agentraft_ray._util.identity import is_experiment_run
 from agentraft_ray._util.outages import Outage
@@ -416,7 +416,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
             attempt.due = None
             run.command(CountFields(run.open_call(attempt), attempt.step, stage, drawn))
         return
-    winner, wanted = standing([record.key for record in drawn], len(stage.voters), stage.margin)
+    winner, wanted = count_stage([record.key for record in drawn], len(stage.voters), stage.margin)
     if winner is not None:
         run.abandon_calls(attempt)
         attempt.payload = drawn[winner].output

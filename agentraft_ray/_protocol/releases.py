@@ -94,8 +94,8 @@ def find_refusal(state: RunState, plan: Plan, *, is_requested: bool) -> ReleaseR
         return None
     if losses := plan.find_losses(submitted):
         return ReleaseRefusal(join_changes(losses), _KEEP_OLD_RELEASE)
-    if misfits := state.find_misfits(plan):
-        return ReleaseRefusal(join_changes(misfits), _USE_EARLIER_OWNER)
+    if changes := state.find_identity_changes(plan):
+        return ReleaseRefusal(join_changes(changes), _USE_EARLIER_OWNER)
     if is_requested or plan.is_release_of(submitted) or plan.is_release_of(state.plan):
         return None
     return ReleaseRefusal(changed_between(submitted, plan), _GIVE_NAME)

@@ -2,7 +2,7 @@
 
 Each attempt of a voting step is one stage. `dispatch` draws its samples, and calibration replays
 stages with the same functions. If the samples are records that differ, `_worker.field_votes`
-applies `standing` to each field.
+applies `count_stage` to each field.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from agentraft_ray._protocol.trace import TraceEntry, reused_entries
 __all__ = [
     "Candidate",
     "Poll",
-    "Standing",
+    "StageOutcome",
+    "count_stage",
     "describe_unusable",
     "missing_votes",
     "needs_field_count",
-    "standing",
 ]
 
 _MAX_ERRORS = 5
 
 
-class Standing(NamedTuple):
+class StageOutcome(NamedTuple):
     """The state of a stage.
 
     Attributes:
@@ -49,23 +49,23 @@ class Standing(NamedTuple):
     wanted: int
 
 
-def standing(keys: Sequence[Hashable | None], size: int, margin: int) -> Standing:
+def count_stage(keys: Sequence[Hashable | None], size: int, margin: int) -> StageOutcome:
     """Count the keys so far of a stage with `size` samples. None is an unusable sample.
 
     Samples are drawn together only if the earlier ones cannot end the stage by agreeing or
     disagreeing. The outcome therefore does not depend on the order in which they finish.
 
-    >>> [standing(keys, 3, 3).wanted for keys in ([], ["a", "a"], ["a", "b"])]
+    >>> [count_stage(keys, 3, 3).wanted for keys in ([], ["a", "a"], ["a", "b"])]
     [2, 1, 0]
     """
     ranked = Counter(key for key in keys if key is not None).most_common(2)
     (leader, most), (_, second), *_ = *ranked, (None, 0), (None, 0)
     missing = margin - (most - second)
     if missing <= 0:
-        return Standing(keys.index(leader), 0)
+        return StageOutcome(keys.index(leader), 0)
     spare = size - len(keys) - missing
     # An opposing vote uses two spare samples. The first vote opposes nothing.
-    return Standing(None, 0 if spare < 0 else min(missing, spare // 2 + 1 + (not most)))
+    return StageOutcome(None, 0 if spare < 0 else min(missing, spare // 2 + 1 + (not most)))
 
 
 class _Sample(Protocol):
@@ -267,7 +267,9 @@ class Poll:
     def tally(self, attempt: int, stage: Stage, output: bytes) -> StageTally:
         """Return the votes of a stage on an output."""
         drawn = self.drawn_samples(attempt, stage)
-        winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
+        winner = count_stage(
+            [record.key for record in drawn], len(stage.voters), stage.margin
+        ).winner
         known = self.outputs.get(output)
         key = None if known is None else known.first.key
         count = self.last_count

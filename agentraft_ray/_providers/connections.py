@@ -69,7 +69,7 @@ class ProviderConnections:
         # A client whose credentials were rejected is closed after its last request in flight.
         self._discarded: set[asyncio.Future[ProviderClient]] = set()
         self._requests = Counter[asyncio.Future[ProviderClient]]()
-        self._keeper: AsyncGenerator[None, None] | None = None
+        self._closer: AsyncGenerator[None, None] | None = None
 
     @property
     def engines(self) -> Any:
@@ -104,9 +104,9 @@ class ProviderConnections:
     async def _start_creation(
         self, key: Hashable, make: Callable[[], Awaitable[ProviderClient]]
     ) -> asyncio.Future[ProviderClient]:
-        if self._keeper is None:
-            self._keeper = self._closing_with_the_loop()
-            await anext(self._keeper)
+        if self._closer is None:
+            self._closer = self._closing_with_the_loop()
+            await anext(self._closer)
         found = self._clients.get(key)
         if found is None:
             found = self._clients[key] = asyncio.ensure_future(make())
@@ -163,7 +163,7 @@ class ProviderConnections:
         try:
             yield
         finally:
-            self._keeper = None
+            self._closer = None
             await self.close()
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._protocol.messages import FieldCount
 from agentraft_ray._protocol.plan import Stage
 from agentraft_ray._protocol.records import FieldTally, abbreviate
-from agentraft_ray._protocol.votes import standing
+from agentraft_ray._protocol.votes import count_stage
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.agreement import BLANK, Comparer, Node
 from agentraft_ray._values.alignment import align
@@ -159,7 +159,7 @@ class _Merger:
     def _winner(self, keys: Mapping[int, Hashable]) -> int | None:
         """Return the first sample with the winning key, or None."""
         cast = [keys.get(number) for number in range(len(self._names))]
-        winner, wanted = standing(cast, len(self._stage.voters), self._stage.margin)
+        winner, wanted = count_stage(cast, len(self._stage.voters), self._stage.margin)
         self.wanted = max(self.wanted, wanted)
         return winner
 

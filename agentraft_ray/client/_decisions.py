@@ -278,7 +278,7 @@ class RunDecisions:
         """Return the command for a decision. See `Client.decide` for the errors."""
         wait = self.wait(decision.wait_id)
         run_id = self.state.run_id
-        if problem := _misfit(decision, wait):
+        if problem := _describe_mismatch(decision, wait):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
         command: DecisionCommand = _command_of(decision, command_id or uuid.uuid4().hex)
         if isinstance(command, Deny) and decision.blame:
@@ -348,7 +348,7 @@ def _has_value(decision: Decision) -> bool:
     return decision.value is not ... or bool(decision.fields or decision.candidate)
 
 
-def _misfit(decision: Decision, wait: OpenWait) -> str:
+def _describe_mismatch(decision: Decision, wait: OpenWait) -> str:
     """Return the reason why the kind or the arguments of a decision do not fit a wait, or ""."""
     kind = decision.kind
     value = decision.value

@@ -75,7 +75,7 @@ class _Host:
         self.hosted = hosted
         self.background: dict[str, _BackgroundCaller] = {}
         self.loop = asyncio.get_running_loop()
-        self._keeper: asyncio.Task[None] | None = None
+        self._background_task: asyncio.Task[None] | None = None
         self._has_no_background = asyncio.Event()
         self.callers = 0
         self.stop_notifying: Callable[[], None] = lambda: None
@@ -88,9 +88,15 @@ class _Host:
     def keep(self, run_id: str, caller: _BackgroundCaller) -> asyncio.Task[None]:
         """Add a background run, and return the task whose cancellation suspends all of them."""
         self.background[run_id] = caller
-        if self._keeper is None or self._keeper.done() or self._keeper.cancelling():
-            self._keeper = asyncio.create_task(self._keep(), name="background runs")
-        return self._keeper
+        if (
+            self._background_task is None
+            or self._background_task.done()
+            or self._background_task.cancelling()
+        ):
+            self._background_task = asyncio.create_task(
+                self._wait_for_background(), name="background runs"
+            )
+        return self._background_task
 
     def forget(self, run_id: str, caller: _BackgroundCaller) -> None:
         if self.background.get(run_id) is caller:
@@ -98,7 +104,7 @@ class _Host:
         if not self.background:
             self._has_no_background.set()
 
-    async def _keep(self) -> None:
+    async def _wait_for_background(self) -> None:
         try:
             while self.background:
                 self._has_no_background.clear()
@@ -115,10 +121,10 @@ class _Host:
         if self.scanner is not None:
             self.scanner.cancel()
             await asyncio.wait([self.scanner])
-        if self._keeper is not None:
-            if not self._keeper.cancelling():
-                self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        if self._background_task is not None:
+            if not self._background_task.cancelling():
+                self._background_task.cancel()
+            await asyncio.wait([self._background_task])
         left = await self.manager.close()
         if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
             self.has_no_callers.clear()

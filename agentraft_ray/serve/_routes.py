@@ -153,15 +153,15 @@ async def deliver(
     client = services.client
     run_id = decision.run_id
     missing = await decide(client, services.approvers, principal, decision, command_id)
-    is_held = decision.wait_id in await PendingDecisions(client.logs).read()
-    if not is_held:
+    is_pending = decision.wait_id in await PendingDecisions(client.logs).read()
+    if not is_pending:
         await services.notify(run_id)
     next_step = "" if missing else await services.next_step(run_id)
     return Done(
         run_id=run_id,
         missing=missing,
         next_step=next_step,
-        undo_s=decision.undo_s if is_held else 0.0,
+        undo_s=decision.undo_s if is_pending else 0.0,
     )
 
 

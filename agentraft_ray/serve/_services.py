@@ -135,20 +135,20 @@ class Services:
                     work, every_s=_DECISIONS_POLL_S, retry_on=AgentRaftError, name="apply decisions"
                 )
             )
-            for work in (self._send_held, self._continue)
+            for work in (self._send_pending, self._continue)
         ]
         try:
             yield
             with suppress(AgentRaftError, TimeoutError):  # The decisions remain stored.
                 async with asyncio.timeout(self.settings.undo_s + _SHUTDOWN_S):
-                    await self._send_held(waits=True)
+                    await self._send_pending(waits=True)
                     await self._continue()
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def _send_held(self, *, waits: bool = False) -> None:
+    async def _send_pending(self, *, waits: bool = False) -> None:
         async with self._sending:
             for run_id in await send_pending(self.client.logs, waits=waits):
                 await self.notify(run_id)
@@ -393,7 +393,7 @@ class LocalHost(Host):
     def _note(self, run_id: str, position: int) -> None:
         if position >= 0:
             self.client.change_feed.mark_changed(run_id)
-            self.client.watch.nudge(run_id)
+            self.client.watch.poll_now(run_id)
 
     def _note_child(self, event: Event) -> None:
         self._note(event.run_id, event.position)

@@ -128,7 +128,7 @@ _LABEL = re.compile(
 )
 
 # Short apologies and refusals that services and models return instead of a result. The pattern is
-# in lower case; see `_excuse`.
+# in lower case; see `_match_excuse`.
 _EXCUSE = re.compile(
     r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?P<error>"
     r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))"
@@ -271,7 +271,7 @@ def detect_failure(request: VerifyInput) -> _Failure | None:
 def _refusal(reply: str) -> _Failure | None:
     """Detect a model's refusal. A prompt calls no tool, so text about an error is a result."""
     reply = reply.replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
-    head = _excuse(reply) if len(reply) <= _MAX_EXCUSE_CHARS else None
+    head = _match_excuse(reply) if len(reply) <= _MAX_EXCUSE_CHARS else None
     if head is None or head["error"] or _OWN_PROBLEM.match(reply):
         return None
     return _Failure("a refusal", quote_value(reply[: head.end()].strip()))
@@ -310,7 +310,7 @@ def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Fa
         ):
             return _Failure("an error object")
     if head is None and is_all and len(text) <= _MAX_EXCUSE_CHARS:
-        head = _excuse(text)
+        head = _match_excuse(text)
     return (
         _Failure("an error message or a refusal", quote_value(text[: head.end()].strip()))
         if head
@@ -354,11 +354,11 @@ def _explains_traceback(text: str) -> bool:
     return is_introduced or (
         len(rest.split()) >= _MIN_SENTENCE_WORDS
         and not _RAISED.match(rest)
-        and _excuse(rest.strip()) is None
+        and _match_excuse(rest.strip()) is None
     )
 
 
-def _excuse(text: str) -> re.Match[str] | None:
+def _match_excuse(text: str) -> re.Match[str] | None:
     """Match an apology or refusal at the start of `text`, ignoring case.
 
     Lowercasing first is faster, but is equivalent only for ASCII: ``"İ".lower()`` has two
@@ -442,7 +442,7 @@ def _is_error_object(data: Any) -> bool:
         or fields.get("iserror") is True
         or "error" in (fields.get("type"), fields.get("status"))
         or (len(fields) > 1 and re.fullmatch(r"[45]\d\d", status) is not None)
-        or (isinstance(message, str) and bool(_LABEL.fullmatch(message) or _excuse(message)))
+        or (isinstance(message, str) and bool(_LABEL.fullmatch(message) or _match_excuse(message)))
     )
 
 

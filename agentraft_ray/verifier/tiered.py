@@ -117,7 +117,7 @@ class TieredVerifier(CombinedVerifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Run L1, then the higher tiers that the step's criticality requires."""
         criticality = request.step.criticality
-        return await self._climb(
+        return await self._run_tiers(
             request, self._above(criticality), criticality is not Criticality.LOW
         )
 
@@ -155,7 +155,7 @@ class TieredVerifier(CombinedVerifier):
             if previous != tier.name and not previous.startswith(f"{tier.name}:")
         ]
         if others and others[0] is tiers[0]:
-            return await self._climb(request, others[:1], True, was_rejected=True)
+            return await self._run_tiers(request, others[:1], True, was_rejected=True)
         for tier in tiers:
             opinion = await tier.second_opinion(request, previous) if tier not in others else None
             if opinion is not None:
@@ -167,7 +167,7 @@ class TieredVerifier(CombinedVerifier):
         present = [tier for tier in (self.l2, self.l3) if tier is not None]
         return present[-1:] if criticality is Criticality.HIGH else present
 
-    async def _climb(
+    async def _run_tiers(
         self,
         request: VerifyInput,
         above: list[Verifier],

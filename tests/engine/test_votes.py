@@ -24,7 +24,7 @@ from agentraft_ray import (
     keys,
     wrap,
 )
-from agentraft_ray._protocol.votes import standing
+from agentraft_ray._protocol.votes import count_stage
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.verifier import CallableVerifier
@@ -311,7 +311,7 @@ def test_concurrent_draws_elect_the_winner_of_sequential_draws(
         None,
     )
     drawn = 0
-    while (found := standing(answers[:drawn], len(answers), margin)).wanted:
+    while (found := count_stage(answers[:drawn], len(answers), margin)).wanted:
         drawn += found.wanted
     assert drawn <= len(answers)
     assert expected == (None if found.winner is None else answers[found.winner])

@@ -441,7 +441,10 @@ BUGS |= {
         NEW_PROMPT,
     ),
     "renamed_step_forgets": in_review(
-        "decision", (inherited_decisions, "heirs", always([])), ACCEPT, call("edit_step", "step")
+        "decision",
+        (inherited_decisions, "replacement_steps", always([])),
+        ACCEPT,
+        call("edit_step", "step"),
     ),
     "correction_not_exported": in_review(
         "decision", (corrections, "refresh", returns_later(None)), call("correct", 30)

@@ -704,7 +704,7 @@ BUGS: dict[str, Bug] = {
     "release_drops_a_judge": planted((Plan, "find_losses", overlooks("judge"))),
     "release_drops_an_approval": planted((StepSpec, "with_limits", keeps_only_limits)),
     "release_lifts_the_budget": planted((Plan, "with_limits", takes_new_budget)),
-    "release_moves_a_reached_step": planted((RunState, "find_misfits", always([]))),
+    "release_moves_a_reached_step": planted((RunState, "find_identity_changes", always([]))),
     "release_is_not_recorded": planted((recovery, "plan_for_claim", always(None))),
     "release_asks_again": planted((RunState, "_change_plan", reviews_again)),
     "scan_claims_waiting_runs": planted(
@@ -790,7 +790,7 @@ BUGS: dict[str, Bug] = {
         (StepSpec, "stage", lambda stage: lambda *args: stage(*args)._replace(margin=1))
     ),
     "majority_wins_a_field": planted(
-        (field_votes, "standing", lambda standing: lambda keys, size, _: standing(keys, size, 1))
+        (field_votes, "count_stage", lambda count: lambda keys, size, _: count(keys, size, 1))
     ),
     "first_stage_repeats": planted(
         (StepSpec, "stage", lambda stage: lambda spec, _: stage(spec, 0))

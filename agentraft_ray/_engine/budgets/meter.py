@@ -22,7 +22,7 @@ from agentraft_ray._protocol.attempt import Attempt
 from agentraft_ray._protocol.messages import Call, Decision, Quote, RunStep, Verify
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
+from agentraft_ray.checkpoint._log.stored_value import StoredValue, retry_during_outage
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -220,7 +220,7 @@ class AccountMeter:
         if root is not None and root in self._shares:
             opening = _Opening(root, self._shares[root].charged, root is not self._opened)
         transact = partial(self._transact, holds, cost, measured, requests, opening)
-        decisions = await despite_outage(transact)
+        decisions = await retry_during_outage(transact)
         self._opened = root
         for request, decision in zip(requests, decisions, strict=True):
             if decision == "start":

@@ -19,7 +19,7 @@ from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.stored_value import despite_outage
+from agentraft_ray.checkpoint._log.stored_value import retry_during_outage
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 _POLL_S = 0.05  # The interval between checks of an entity that another process may release.
@@ -54,7 +54,7 @@ class EntityLeases:
         hold_id = sha256(msgspec.msgpack.encode((run_id, call, request.number))).hexdigest()[:16]
         operations = {"acquire": self._try_all, "queue": self._queue, "start": self._start}
         operation = operations.get(request.operation, self._end)
-        return await despite_outage(partial(operation, hold_id, Hold(run_id, call, request)))
+        return await retry_during_outage(partial(operation, hold_id, Hold(run_id, call, request)))
 
     async def _queue(self, hold_id: str, own: Hold) -> LeaseReply:
         if not own.request.is_named:

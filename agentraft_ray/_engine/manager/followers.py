@@ -247,12 +247,12 @@ class RunFollowers(Generic[P]):
                 run.remove(follower)
         self._drop_if_unfollowed(run)
         if not run.is_gone:
-            self._rest(run)
+            self._free_capacity_if_waiting(run)
             self._unloader.offer(run)
 
-    def _rest(self, run: ManagedRun[P]) -> None:
+    def _free_capacity_if_waiting(self, run: ManagedRun[P]) -> None:
         if needs_human(run.state.parked or (), run.machine.wake_at):
-            self._registry.rest(run)
+            self._registry.note_human_wait(run)
         elif run.machine.wake_at is None:
             asyncio.get_running_loop().call_later(
                 run.hosted.compiled.limits.verifier_park_retry_s, self._retry_verifier, run

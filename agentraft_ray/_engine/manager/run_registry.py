@@ -60,7 +60,7 @@ class RunRegistry(Generic[P]):
         # Runs that appeared in the queue while they were being created.
         self.missed: set[str] = set()
         # Runs that have waited for a human. Most of them are still waiting.
-        self._resting: set[ManagedRun[P]] = set()
+        self._waiting_for_human: set[ManagedRun[P]] = set()
         self._has_left = asyncio.Event()
 
     @property
@@ -83,10 +83,12 @@ class RunRegistry(Generic[P]):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._capacity_wait_s
         while self.count + len(new) > self.max_runs:
-            self._resting = {
-                run for run in self._resting if not run.is_gone and run.state.parked is not None
+            self._waiting_for_human = {
+                run
+                for run in self._waiting_for_human
+                if not run.is_gone and run.state.parked is not None
             }
-            free = self.max_runs - self.count + len(self._resting)
+            free = self.max_runs - self.count + len(self._waiting_for_human)
             count = 0
             for request in new:
                 free -= request.run_id not in self.pending and request.run_id not in self.unloaded
@@ -107,15 +109,15 @@ class RunRegistry(Generic[P]):
                     await self._has_left.wait()
         return len(new)
 
-    def rest(self, run: ManagedRun[P]) -> None:
+    def note_human_wait(self, run: ManagedRun[P]) -> None:
         """Stop counting a run toward `max_runs` while it waits for a human."""
         if self.max_runs is not None:
-            self._resting.add(run)
+            self._waiting_for_human.add(run)
             self._has_left.set()
 
     def on_run_left(self, run: ManagedRun[P]) -> None:
         """Offer the capacity of a run that has left the scheduler to waiting submissions."""
-        self._resting.discard(run)
+        self._waiting_for_human.discard(run)
         self._has_left.set()
 
     def remove_pending(self, run_id: str) -> None:

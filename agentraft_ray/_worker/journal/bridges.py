@@ -256,7 +256,7 @@ class _OtherLoopBridge(_RemoteBridge):
     def __init__(self, host: HostLoop, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(host)
         self._loop = loop
-        self._guest: asyncio.Task[Any] | None = None  # The task that serves `in_caller`.
+        self._serving_task: asyncio.Task[Any] | None = None  # The task that serves `in_caller`.
 
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         """Pass the caller's cancellation on to `work`, which decides when it takes effect."""
@@ -283,18 +283,18 @@ class _OtherLoopBridge(_RemoteBridge):
         return result
 
     async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        async def guest() -> T:
-            self._guest = asyncio.current_task()
+        async def serve() -> T:
+            self._serving_task = asyncio.current_task()
             return await work()
 
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(guest(), self._loop))
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(serve(), self._loop))
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
         """Wait for a thread's result, ignoring cancellation if called from `in_caller`.
 
         `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
         """
-        if asyncio.current_task() is not self._guest:
+        if asyncio.current_task() is not self._serving_task:
             return await super()._wait(done)
         return await DeferredCancellation(lambda: self._host.is_closed).wait(
             asyncio.wrap_future(done)

@@ -41,7 +41,7 @@ class LiveTrace:
         version: The length of the log at the latest update.
         size: The number of calls.
         entries: The entries of all versions, in log order.
-        spoken: The entries that may contain a human's text.
+        human_entries: The entries that may contain a human's text.
         is_flat: Whether each entry is one call, and the trace has exactly these in this order.
     """
 
@@ -49,7 +49,7 @@ class LiveTrace:
         self.version = 0
         self.size = 0
         self.entries: list[_Entry] = []
-        self.spoken: list[_Entry] = []
+        self.human_entries: list[_Entry] = []
         self.is_flat = True
         self._current: list[_Entry] = []
         self._keys: frozenset[bytes] = frozenset()
@@ -97,7 +97,7 @@ class LiveTrace:
         self._current.append(entry)
         self.entries.append(entry)
         if details.arguments is not None and b"human" in (details.arguments.data or b""):
-            self.spoken.append(entry)
+            self.human_entries.append(entry)
         terms: set[tuple[object, ...]] = set()
         if details.digests is None:
             names = [details.name] if size == 1 else [call.name for call in entry.calls()]
@@ -180,7 +180,7 @@ class TraceView(IndexedCalls):
 
     def with_human_text(self) -> Iterable[TracedCall]:
         """Return the calls that may contain text with the origin "human", oldest first."""
-        return (entry.calls()[0] for entry in self._visible(self._trace.spoken))
+        return (entry.calls()[0] for entry in self._visible(self._trace.human_entries))
 
     def _visible(self, entries: Iterable[_Entry]) -> Iterator[_Entry]:
         return (entry for entry in entries if entry.added <= self._version < entry.removed)

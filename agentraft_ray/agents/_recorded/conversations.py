@@ -104,7 +104,7 @@ class Conversations:
         the instructions of its requests may change freely, and so may its prompt before an effect.
         """
         history = prompt.history()
-        system = self.cache.timeless(prompt.instructions, prompt.texts("system"))
+        system = self.cache.digest_without_time(prompt.instructions, prompt.texts("system"))
         with self._lock:
             previous, start = self._previous(prompt, system)
             is_first = not self._by_history and not self._in_flight

@@ -105,11 +105,15 @@ class PartCache:
             if len(self._parts) >= _MAX_PARTS:
                 self._parts.clear()
             messages = list(_messages_in(item))
-            said = self.timeless([message for message in messages if message[0] != "system"])
-            part = self._parts[exact] = PromptPart(messages, exact, self.timeless(item), said)
+            said = self.digest_without_time(
+                [message for message in messages if message[0] != "system"]
+            )
+            part = self._parts[exact] = PromptPart(
+                messages, exact, self.digest_without_time(item), said
+            )
         return part
 
-    def timeless(self, *values: Any) -> bytes:
+    def digest_without_time(self, *values: Any) -> bytes:
         """Return a digest of request data without the current time."""
         return digest(without_clock(as_text(values), self._began).encode())[:16]
 

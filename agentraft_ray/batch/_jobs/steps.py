@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.votes import standing
+from agentraft_ray._protocol.votes import count_stage
 from agentraft_ray._providers import PROVIDERS, ProviderConfig, base_url_in
 from agentraft_ray._providers.prompt_request import RequestMaker
 from agentraft_ray._providers.registry import split_model
@@ -123,7 +123,7 @@ def _job_step(plan: Plan, index: int, prompt: object) -> JobStep:
     voters = [""]
     if spec.votes:
         stage = spec.stage(0)
-        voters = list(stage.voters[: standing([], len(stage.voters), stage.margin).wanted])
+        voters = list(stage.voters[: count_stage([], len(stage.voters), stage.margin).wanted])
     requests = []
     reasons = []
     for sample, voter in enumerate(voters):

@@ -12,9 +12,9 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import CallRecorded, HumanDecision, RunAdmitted, RunReopened
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.inherited_decisions import (
-    heirs,
     lineage_decisions,
     mark_discarded,
+    replacement_steps,
 )
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
@@ -69,7 +69,7 @@ async def decisions_of_children(
     for child in parent.started_children.values():
         record = await logs.record(parent.run_id, child.position)
         assert isinstance(record, CallRecorded)
-        steps = heirs(parent.plan, record.step, plan, plan.size - 1)
+        steps = replacement_steps(parent.plan, record.step, plan, plan.size - 1)
         for decision in await _read_decisions(logs, [record.name], plan):
             found += [replace(decision, step=step) for step in steps]
     return tuple(dict.fromkeys(found))

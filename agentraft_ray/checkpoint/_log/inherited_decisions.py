@@ -42,7 +42,10 @@ def checked_discard(discard: Discard) -> tuple[Discardable, ...]:
 async def lineage_decisions(
     logs: RunLogs, origin: RunState, plan: Plan, at: int
 ) -> tuple[HumanDecision, ...]:
-    """Return the decisions of a run and its lineage, for the steps of `plan`. See `heirs`."""
+    """Return the decisions of a run and its lineage, for the steps of `plan`.
+
+    The decisions on a removed step go to its `replacement_steps`.
+    """
     root = origin.keys_of or origin.run_id
     forks = await list_forks(logs, root, 0.0 if origin.keys_of else origin.admitted_at)
     states = [origin]
@@ -60,7 +63,9 @@ async def lineage_decisions(
             if decision.id not in known:
                 loaded = await _with_value(logs, state.run_id, decision)
                 own = plan.index_of(decision.name)
-                steps = heirs(state.plan, decision.step, plan, at) if own is None else [own]
+                steps = (
+                    replacement_steps(state.plan, decision.step, plan, at) if own is None else [own]
+                )
                 for step in steps:
                     new.setdefault(step, []).append(replace(loaded, step=step))
         known |= {decision.id for decision in made}
@@ -92,7 +97,7 @@ async def _with_value(logs: RunLogs, run_id: str, decision: HumanDecision) -> Hu
     return replace(decision, output=replace(decision.output, data=data))
 
 
-def heirs(old: Plan, step: int, new: Plan, at: int) -> list[int]:
+def replacement_steps(old: Plan, step: int, new: Plan, at: int) -> list[int]:
     """Return the steps of a new plan that take the place of a step.
 
     If the step is gone, any added step may be the same step under another name. Without added

@@ -33,7 +33,7 @@ from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
 from agentraft_ray.checkpoint._log.batch_fields import BatchFields
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
+from agentraft_ray.checkpoint._log.stored_value import StoredValue, retry_during_outage
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import (
     RunExpired,
@@ -248,7 +248,7 @@ async def allow_effects(logs: RunLogs, child: str, parent: str, position: int) -
 
 async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
-    return await despite_outage(partial(_view, logs, state, reads_logs=reads_logs))
+    return await retry_during_outage(partial(_view, logs, state, reads_logs=reads_logs))
 
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:

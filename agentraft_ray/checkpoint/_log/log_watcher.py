@@ -49,7 +49,7 @@ class LogWatcher:
         self.poll_s = _POLL_S if poll_s is None else poll_s
         self._waiting: dict[str, dict[asyncio.Future[None], Condition]] = {}
         self._poller: asyncio.Task[None] | None = None
-        self._nudged = asyncio.Event()
+        self._poll_requested = asyncio.Event()
 
     def until(self, run_id: str, condition: Condition) -> asyncio.Future[None]:
         """Return a future that completes when the condition is met. Cancel it to stop watching."""
@@ -64,10 +64,10 @@ class LogWatcher:
         """Wait until the log no longer has exactly `index` records."""
         await self.until(run_id, Condition(lambda meta: meta.index != index))
 
-    def nudge(self, run_id: str) -> None:
+    def poll_now(self, run_id: str) -> None:
         """Poll immediately if the run is being watched. Call this after changing the run."""
         if run_id in self._waiting:
-            self._nudged.set()
+            self._poll_requested.set()
 
     async def close(self) -> None:
         """Stop polling and cancel all waits. The watcher can be used again."""
@@ -107,8 +107,8 @@ class LogWatcher:
             )
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.poll_s):
-                    await self._nudged.wait()
-            self._nudged.clear()
+                    await self._poll_requested.wait()
+            self._poll_requested.clear()
 
     async def _check(self) -> None:
         conditions = [

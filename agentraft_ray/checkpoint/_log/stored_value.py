@@ -66,7 +66,7 @@ class StoredValue(Generic[T]):
         await self._store.delete_table(self._table)
 
 
-async def despite_outage(operation: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_outage(operation: Callable[[], Awaitable[T]]) -> T:
     """Run an idempotent operation, and retry it for a minute while the store is unavailable."""
     try:
         return await operation()

@@ -287,7 +287,7 @@ class TrialInterceptor:
         if any(map(self.simulates, self.safety.stubs)):
             return False
         site = injection.site
-        position = clean.junctions.get(ctx.step_name, 0)
+        position = clean.resume_points.get(ctx.step_name, 0)
         if position <= site.step or any(
             encode_output(ctx.outputs[clean.state.plan.name(step)]) != clean.output(step)
             for step in (site.step, *range(position))

@@ -447,7 +447,7 @@ class Recording:
         return [calls[name] or int(name in paid) for name in names]
 
     @cached_property
-    def junctions(self) -> dict[str, int]:
+    def resume_points(self) -> dict[str, int]:
         """The steps from which the rest of the run depends only on earlier outputs and effects.
 
         No step runs beside them. With a budget or a rollback, the retries so far matter too.
@@ -463,8 +463,8 @@ class Recording:
         }
 
     def cut_before(self, step: str) -> int:
-        """Return the number of records that precede one of the `junctions`."""
-        return 1 + max(map(self.state.position, range(self.junctions[step])))
+        """Return the number of records that precede one of the `resume_points`."""
+        return 1 + max(map(self.state.position, range(self.resume_points[step])))
 
     def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
         records = self._logs.records.get(run_id, [])
