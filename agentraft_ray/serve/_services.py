@@ -393,7 +393,7 @@ class LocalHost(Host):
     def _note(self, run_id: str, position: int) -> None:
         if position >= 0:
             self.client.change_feed.mark_changed(run_id)
-            self.client.watch.nudge(run_id)
+            self.client.watch.poll_now(run_id)
 
     def _note_child(self, event: Event) -> None:
         self._note(event.run_id, event.position)

@@ -105,11 +105,15 @@ class PartCache:
             if len(self._parts) >= _MAX_PARTS:
                 self._parts.clear()
             messages = list(_messages_in(item))
-            said = self.timeless([message for message in messages if message[0] != "system"])
-            part = self._parts[exact] = PromptPart(messages, exact, self.timeless(item), said)
+            said = self.digest_without_time(
+                [message for message in messages if message[0] != "system"]
+            )
+            part = self._parts[exact] = PromptPart(
+                messages, exact, self.digest_without_time(item), said
+            )
         return part
 
-    def timeless(self, *values: Any) -> bytes:
+    def digest_without_time(self, *values: Any) -> bytes:
         """Return a digest of request data without the current time."""
         return digest(without_clock(as_text(values), self._began).encode())[:16]
 
@@ -230,9 +234,10 @@ def _messages_in(item: Json) -> Iterator[Message]:
     elif role in ("tool", "function") or role.endswith("_output"):
         yield "tool", _text(content)
     elif role == "user":
-        for block in content if isinstance(content, list | tuple) else ():
-            if isinstance(block, Mapping) and (result := _tool_result(block)):
-                yield "tool", result
+        if isinstance(content, list | tuple):
+            for block in content:
+                if isinstance(block, Mapping) and (result := _tool_result(block)):
+                    yield "tool", result
         yield "user", _text(content)
     else:
         yield "assistant", ""
