@@ -37,7 +37,7 @@ def applied_commands(run: ScriptedRun) -> list[bool]:
 def send_back_command(run: ScriptedRun) -> SendBack:
     state = run.machine.state
     denial = Deny("c1", "ann", wait=wait_id(run), note="Read it again.")
-    rejection = state.decision_of(denial, 0, state.payload_of(b"100"), run.now)
+    rejection = state.decision_of(denial, 0, state.create_payload(b"100"), run.now)
     return SendBack(
         "c1",
         "ann",

@@ -275,3 +275,10 @@ def test_run_keeps_waiting_while_another_run_probes_the_service() -> None:
         assert isinstance(asked, AcquirePermit)
         run.feed(PermitDenied(asked.call, asked.scope, run.now + 2.0, is_tried=is_tried))
         assert (run.machine.wake_at is not None) is is_tried
+
+
+def test_delays_of_ambiguous_failures_grow_to_a_minute() -> None:
+    run = ScriptedRun(only=StepSpec("only", (), max_retries=4))
+    outage = Outage(FaultKind.SERVER_ERROR, False, "a", has_answered=False)
+    for low, high in [(5.0, 6.0), (30.0, 36.0), (60.0, 70.0), (60.0, 70.0)]:
+        assert low <= wait_for_retry(hit_outage(run, outage)) <= high

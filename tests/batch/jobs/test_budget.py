@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray import Budget, Step, llm
+from agentraft_ray import Budget, Cost, Step, llm
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from tests.batch.jobs.world import (
     HINT,
@@ -139,8 +139,8 @@ async def test_few_rows_use_a_job_although_the_budget_does_not_cover_all_reserve
 
 
 async def test_model_without_a_price_buys_no_job_under_a_budget_in_dollars(world: World) -> None:
-    step = read("anthropic:house-model")
-    coordinator = await world.coordinator(step)
-    batch = world.batch_of(coordinator, table(20), budget=Budget(usd=100.0), canary=0)
-    status = await batch.run()
-    assert (status.pause_kind, world.job_sizes) == ("budget", [])
+    budget = Budget(usd=100.0, reserve=Cost(usd=0.5))
+    status = await (
+        await world.batch(table(20), read("anthropic:house-model"), budget=budget)
+    ).run()
+    assert (status.succeeded, world.job_sizes) == (20, [])

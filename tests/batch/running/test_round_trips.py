@@ -177,4 +177,4 @@ async def test_older_outcome_does_not_replace_a_newer_one() -> None:
         await batch.retry()
         [entry] = await table.entries([0])
         assert (entry.status, entry.generation) == ("succeeded", failed.generation)
-        assert applied(failed, failure, await table.head(), entry) is None
+        assert record_outcome_and_check_limits(failed, failure, await table.head(), entry) is None

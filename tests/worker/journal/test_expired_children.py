@@ -47,3 +47,20 @@ async def test_edited_child_does_not_pay_again(version: str, status: str) -> Non
         versions.append(version)
         result = await coordinator.resume(await coordinator.fork(TASK.id, "read"))
     assert (result.status, payers) == (status, [child])
+
+
+async def test_child_without_effects_runs_again() -> None:
+    readers: list[str] = []
+
+    def look_up(ctx: StepContext) -> int:
+        readers.append(ctx.run_id)
+        return len(readers)
+
+    async def settle(ctx: StepContext) -> int:
+        return await ctx.run(Step("look_up", look_up))
+
+    async with coordinator_for(settle) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.client.store.delete_run(readers[0])
+        result = await coordinator.resume(await coordinator.fork(TASK.id, "settle"))
+    assert (result.status, result.output) == ("succeeded", 2)
