@@ -93,16 +93,16 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         output_keys: A digest of the keys of the output's TypedDicts, because a stored dict does not
             show that a key was renamed. The fingerprint omits it.
         shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
-        is_typed: See `Step.is_typed`. The fingerprint omits it.
+        is_typed: See `Step._is_typed`. The fingerprint omits it.
         is_certified: Whether the step has an error bound. The fingerprint omits it.
-        prompts: `Step.prompt_texts`, so that labelled cases give a judge the same prompt as the
+        prompts: `Step._prompt_texts`, so that labelled cases give a judge the same prompt as the
             run. The fingerprint omits it.
         placeholders: The names in the step's template, which are the default inputs of a trained
             classifier. The fingerprint omits them.
         checks: The ids of the members of the step's own verifier, and of its type's validators.
             The fingerprint omits them.
         check_names: The names of the step's checks, including the pipeline's. See `Plan.continues`.
-        model: The only model of a prompt that generates text, or "". See `Step.only_model`. The
+        model: The only model of a prompt that generates text, or "". See `Step._only_model`. The
             fingerprint omits it.
         prompt_id: See `Prompt.id`, or "". The fingerprint omits it.
         judges: The number of the step's judges, including the pipeline's, or 0 in a log of 0.7.

@@ -32,18 +32,18 @@ def pilot_of(pipeline: Pipeline) -> Pipeline | None:
 
 def _pilot_step(step: Step) -> Step:
     children = [pilot_of(child_pipeline(child)) for child in step.children]
-    others = [stage for stage in step.stages if not may_abstain(stage[0])]
-    has_first_stage = bool(step.first_stages and others)
+    others = [stage for stage in step._stages if not may_abstain(stage[0])]
+    has_first_stage = bool(step._first_stages and others)
     if not has_first_stage and not any(children):
         return step
     pilot = copy.copy(step)
     pilot.children = tuple(new or old for new, old in zip(children, step.children, strict=True))
     if has_first_stage:
-        assert step.prompt is not None
+        assert step._prompt is not None
         assert step.vote is not None
-        model = step.only_model or None
-        settings = step.prompt.pilot_settings(model)
-        pilot.fn = replace(step.prompt, settings=settings, models=(model,) if model else ())
+        model = step._only_model or None
+        settings = step._prompt.pilot_settings(model)
+        pilot.fn = replace(step._prompt, settings=settings, models=(model,) if model else ())
         pilot.vote = None if model else replace(step.vote, voters=others)
     return pilot
 
@@ -60,7 +60,7 @@ def check_independent(pipeline: Pipeline, general: Verifier | None) -> None:
     for step in pipeline.block:
         for child in step.children:
             check_independent(child_pipeline(child), None)
-        if not (stages := step.first_stages):
+        if not (stages := step._first_stages):
             continue
         own = None if step.verifier is None else as_verifier(step.verifier)
         verifiers = [verifier for verifier in (general, own) if verifier is not None]

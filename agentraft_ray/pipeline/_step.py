@@ -37,7 +37,7 @@ AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
 
 _MAX_STEP_NAME_CHARS = 200
 _RAY_OPTIONS = ("accelerator_type", "label_selector", "memory", "runtime_env")
-_CACHED = ("class_fields", "is_typed", "may_have_no_result", "as_child")
+_CACHED = ("_class_fields", "_is_typed", "_may_have_no_result", "as_child")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -289,7 +289,7 @@ class Step:
                 'version="2", for example.'
             )
         self._check_limits()
-        prompt = self.prompt
+        prompt = self._prompt
         if self.vote is None and prompt and prompt.escalates:
             self.vote = Vote([[model] for model in prompt.models])
         if self.vote is not None and not isinstance(self.vote, Vote):
@@ -297,7 +297,7 @@ class Step:
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
                 "vote=Vote(margin=3), for example."
             )
-        if self.max_retries and not self.has_retries:
+        if self.max_retries and not self._has_retries:
             raise InvalidPipeline(
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
                 "models, because stages replace retries. Repeat a stage instead."
@@ -323,7 +323,7 @@ class Step:
             raise InvalidPipeline(f"step {self.name!r}: {CANDIDATES_IN_VOTE}")
         voters = [name for stage in self.vote.voters for name in stage] if self.vote else []
         if name := next(filter(may_abstain, [*voters, *prompt.models]), None):
-            if self.bound:
+            if self._bound:
                 raise InvalidPipeline(
                     f"step {self.name!r}: calibration must not be set with {name!r}, because no "
                     "error bound covers a stage that may abstain. Remove one of them."
@@ -335,7 +335,7 @@ class Step:
                 )
         if self.vote and self.vote.bound:  # The certified policy may omit some voters.
             prompt.check_voters(self.vote.voters)
-        prompt.check_voters(self.stages)
+        prompt.check_voters(self._stages)
 
     def _check_limits(self) -> None:
         for name in ("max_retries", "max_errors", "timeout_s"):
@@ -350,81 +350,83 @@ class Step:
                 "timeout."
             )
 
+    # The following properties are shared within the package, but are not part of the public API.
+
     @property
-    def bound(self) -> ErrorBound | None:
+    def _bound(self) -> ErrorBound | None:
         """The loaded `calibration` of the step or of its vote, or None."""
         if isinstance(self.calibration, ErrorBound):
             return self.calibration
         return self.vote.bound if self.vote else None
 
     @property
-    def prompt(self) -> Prompt | None:
+    def _prompt(self) -> Prompt | None:
         """The step's function without its decorators if `llm` created it, or else None."""
         return prompt_in(self.fn)
 
     @property
-    def stages(self) -> tuple[tuple[str, ...], ...]:
+    def _stages(self) -> tuple[tuple[str, ...], ...]:
         """The voters of each stage that runs, or an empty tuple if the step has no voters."""
         return self.vote.stages if self.vote else ()
 
     @property
-    def first_stages(self) -> Mapping[str, OpenedStage]:
+    def _first_stages(self) -> Mapping[str, OpenedStage]:
         """The models of the step's prompt that may abstain, by name."""
-        prompt = self.prompt
-        return prompt.first_stages(stage[0] for stage in self.stages) if prompt else {}
+        prompt = self._prompt
+        return prompt.first_stages(stage[0] for stage in self._stages) if prompt else {}
 
     @property
-    def only_model(self) -> str:
+    def _only_model(self) -> str:
         """The model that answers the step's prompt alone, after any first stages, or ""."""
-        if (prompt := self.prompt) is None:
+        if (prompt := self._prompt) is None:
             return ""
         if not (self.vote and self.vote.voters):
             return "".join(prompt.models)
-        others = {stage for stage in self.stages if not may_abstain(stage[0])}
-        is_plain = self.vote.key is None and may_abstain(self.stages[0][0])
+        others = {stage for stage in self._stages if not may_abstain(stage[0])}
+        is_plain = self.vote.key is None and may_abstain(self._stages[0][0])
         voters = [name for stage in others for name in stage]
         return voters[0] if is_plain and len(voters) == 1 else ""
 
     @property
-    def has_retries(self) -> bool:
+    def _has_retries(self) -> bool:
         """Whether `max_retries` applies. Stages replace retries, unless they are first stages."""
-        return not self.stages or self.stages.count((self.only_model,)) == 1
+        return not self._stages or self._stages.count((self._only_model,)) == 1
 
     @property
-    def prompt_texts(self) -> tuple[PromptText, ...]:
+    def _prompt_texts(self) -> tuple[PromptText, ...]:
         """The templates and system prompts of the step and of its declared children."""
         texts = []
-        if prompt := self.prompt:
+        if prompt := self._prompt:
             own = (prompt.template or "", prompt.instructions)
             # A log cannot store lone surrogates.
             texts.append(PromptText(*(text.encode(errors="replace").decode() for text in own)))
         for child in self.children:
             for inner in getattr(child, "block", [child]):
-                texts += [it._replace(child=it.child or inner.name) for it in inner.prompt_texts]
+                texts += [it._replace(child=it.child or inner.name) for it in inner._prompt_texts]
         return tuple(dict.fromkeys(texts))
 
     @property
-    def is_prompt(self) -> bool:
+    def _is_prompt(self) -> bool:
         """Whether the step's function was created by `llm`."""
-        return self.prompt is not None
+        return self._prompt is not None
 
     @cached_property
-    def class_fields(self) -> dict[str, list[Any]]:
+    def _class_fields(self) -> dict[str, list[Any]]:
         """The declared classes of each field of the output by its path, or of the output by ""."""
         return OutputType(self.fn).shape.class_fields()
 
     @cached_property
-    def is_typed(self) -> bool:
+    def _is_typed(self) -> bool:
         """Whether this is a prompt or a vote that declares an output type other than `str`.
 
         The type then decides which outputs are valid, and the rules for prose do not apply.
         """
-        if prompt := self.prompt:
+        if prompt := self._prompt:
             return prompt.output is not str
         return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
     @cached_property
-    def may_have_no_result(self) -> bool:
+    def _may_have_no_result(self) -> bool:
         """True if the step has `children` and its return type determines if None or `[]` passes."""
         return bool(self.children) and bare(OutputType(self.fn).annotation) not in (
             str,

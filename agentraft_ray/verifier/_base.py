@@ -371,9 +371,9 @@ class VerifyInput:
     @property
     def is_unexpectedly_empty(self) -> bool:
         """Whether the output is empty and the step does not allow that."""
-        if self.step.may_have_no_result and not isinstance(self.output, str):
+        if self.step._may_have_no_result and not isinstance(self.output, str):
             return False
-        return is_empty(self.output) and not (self.step.may_be_empty or self.step.is_typed)
+        return is_empty(self.output) and not (self.step.may_be_empty or self.step._is_typed)
 
 
 class settable(Generic[T_co]):  # noqa: N801 - lower case, like `property`

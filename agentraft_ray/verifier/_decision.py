@@ -217,7 +217,7 @@ class DecisionVerifier(ThresholdVerifier):
     def _build_request(self, request: VerifyInput) -> _Request | VerificationResult:
         """Build the request. This may read files and the store."""
         own = _classes_in(request)
-        if own and any(prompt.template for prompt in request.step.prompt_texts):
+        if own and any(prompt.template for prompt in request.step._prompt_texts):
             request = replace(request, calls=[it for it in request.calls if it.kind != "model"])
         elif own:
             request = replace(request, calls=[*map(_with_messages, request.calls)])
@@ -232,12 +232,12 @@ class DecisionVerifier(ThresholdVerifier):
             context = sources.context(output)
             state = decision_state(context, output)
             return _Request(state, {"": _JUDGEMENT, **questions}, own, context.left_out)
-        prompts = request.step.prompt_texts
+        prompts = request.step._prompt_texts
         task = "\n\n".join(
             filter(None, (text for it in prompts for text in (it.system, it.template)))
         )
         choices = {
-            field: class_question(field, request.step.class_fields[field], task) for field in own
+            field: class_question(field, request.step._class_fields[field], task) for field in own
         }
         document = sources.document()
         return _Request(document.text, choices | questions, own, document.left_out)
@@ -314,7 +314,7 @@ def _with_messages(call: TracedCall) -> TracedCall:
 
 def _classes_in(request: VerifyInput) -> dict[str, str]:
     """Return the class in each field that has several, or an empty dict for any other output."""
-    declared = request.step.class_fields
+    declared = request.step._class_fields
     if request.arguments or len([*leaves(request.output)]) != len(declared):
         return {}
     found = {}

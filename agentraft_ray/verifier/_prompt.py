@@ -168,7 +168,7 @@ class JudgeSources:
 
     def __init__(self, request: VerifyInput) -> None:
         self._request = request
-        self._prompts = () if request.step.goal else request.step.prompt_texts
+        self._prompts = () if request.step.goal else request.step._prompt_texts
         self._earlier: list[tuple[str, str]] = []
         outputs: dict[str, Any] = {}
         chars_left = _MAX_HISTORY_CHARS
@@ -264,7 +264,7 @@ class JudgeSources:
             return self._prompts
         sent = [
             prompt
-            for prompt in request.step.prompt_texts
+            for prompt in request.step._prompt_texts
             if any(_repeats_fixed_text(call, prompt) for call in request.calls)
         ]
         return sent if _size([[it.template, it.system] for it in sent]) <= max_chars else ()

@@ -250,7 +250,7 @@ def detect_failure(request: VerifyInput) -> _Failure | None:
     """
     output = request.output
     if isinstance(output, str):
-        failed = _refusal(output) if request.step.is_prompt else _failed_head(output, request)
+        failed = _refusal(output) if request.step._is_prompt else _failed_head(output, request)
         return failed or _remnant(output, request)
     if _is_error_object(output):
         return None if _ABOUT_ERRORS.search(_goals(request)) else _Failure("an error object")
@@ -398,7 +398,7 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
 
 def _is_requested(marker: str, request: VerifyInput) -> bool:
     """Return whether a marker in a prompt's reply masks a value, or was shown to the model."""
-    if (prompt := request.step.prompt) is None:
+    if (prompt := request.step._prompt) is None:
         return False
     sources = chain(
         [prompt.instructions, prompt.template or "", request.task.inputs], request.history
@@ -453,7 +453,7 @@ def is_no_value(text: str, request: VerifyInput) -> bool:
     left = _MARKS.sub("", text)
     # This also covers `""`, `[]` and an ellipsis.
     is_blank = all(unicodedata.category(char)[0] in "PZC" for char in left)
-    if is_blank or request.step.is_prompt:
+    if is_blank or request.step._is_prompt:
         return is_blank
     return left.casefold() in _NO_VALUES or (
         left == "None" and "?" not in f"{request.task.goal}{request.step.goal}"
@@ -467,8 +467,9 @@ class RulesVerifier(Verifier):
     too short or lacks a keyword. It is SCOPE_CREEP if it is too long. Lengths count the characters
     of text, or of the JSON of data, and do not apply to numbers and booleans.
 
-    Only lengths and keywords apply to a step that `is_typed`. The text of a prompt may be about an
-    error, but must not be empty, a refusal or an unfilled template.
+    Only lengths and keywords apply to a prompt or a vote that declares an output type other than
+    `str`. The text of a prompt may be about an error, but must not be empty, a refusal or an
+    unfilled template.
 
     Args:
         min_length: The minimum length, in characters.
@@ -540,7 +541,7 @@ class RulesVerifier(Verifier):
 
     def verify_now(self, request: VerifyInput) -> VerificationResult:
         """Check the output against the rules, without waiting."""
-        rejection = None if request.step.is_typed else self._check_prose(request)
+        rejection = None if request.step._is_typed else self._check_prose(request)
         if rejection is None and self._has_limits:
             rejection = self._check_content(request.output)
         return self._pass if rejection is None else rejection

@@ -242,7 +242,7 @@ class ImplicitVerifier(TieredVerifier):
     @staticmethod
     def judges(step: Step) -> bool:
         """Return whether a judge that nothing has selected verifies this step."""
-        return step.vote is None and not step.is_prompt
+        return step.vote is None and not step._is_prompt
 
 
 def _skipping(

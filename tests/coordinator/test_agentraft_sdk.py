@@ -697,3 +697,8 @@ async def test_verifier_history_is_a_list() -> None:
         '[["a", "one"], ["b", {"x": 2}]][["a", "one"]]',
     ]
     assert seen == [[("a", "one"), ("more", 1)]]
+
+
+def test_step_offers_only_its_settings_and_execute() -> None:
+    settings = {field.name for field in dataclasses.fields(Step)}
+    assert {name for name in dir(Step) if not name.startswith("_")} - settings == {"execute"}

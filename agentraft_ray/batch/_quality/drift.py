@@ -30,7 +30,7 @@ _MAX_ROWS = 500
 async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledPipeline) -> None:
     """Log a warning for each certified step if the 95 % intervals of both shares are disjoint."""
     steps = enumerate(compiled.pipeline.block)
-    bounds = {at: step.bound for at, step in steps if step.bound}
+    bounds = {at: step._bound for at, step in steps if step._bound}
     if not bounds:
         return
     size = (await table.head()).size

@@ -115,10 +115,10 @@ class VoteRecorder:
         self.step = pipeline.block[position]
         assert self.step.vote is not None
         self.vote = self.step.vote
-        if self.step.first_stages:
+        if self.step._first_stages:
             raise InvalidConfig(
                 f"A certified step must have no stage that may abstain, got "
-                f"{', '.join(self.step.first_stages)}. Audit the batch without --all-voters."
+                f"{', '.join(self.step._first_stages)}. Audit the batch without --all-voters."
             )
         if uses_fleet(compiled.verifier_of(position)):
             raise InvalidConfig(

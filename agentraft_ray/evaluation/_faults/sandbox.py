@@ -242,4 +242,4 @@ def _with_single_voters(own: StepSpec, bare: Step) -> StepSpec:
     """Return a step's specification with the vote that it has without verifiers."""
     if bare.vote is None:
         return own
-    return replace(own, voters=own.voters if bare.has_retries else bare.stages, vote_margin=1)
+    return replace(own, voters=own.voters if bare._has_retries else bare._stages, vote_margin=1)

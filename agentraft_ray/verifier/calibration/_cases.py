@@ -136,7 +136,7 @@ class LabelledCase:
             pipeline: The pipeline's name.
             origin: The source of the label.
             may_be_empty: Whether the step allows an empty output.
-            is_typed: See `Step.is_typed`.
+            is_typed: Whether the step is a prompt or a vote whose output type is not `str`.
             prompts: The unfilled prompts of a step without a goal. Each may have the keys
                 ``template``, ``system`` and ``child``, the name of a child's step.
 
@@ -212,8 +212,8 @@ class LabelledCase:
             "calls": [call.to_dict() for call in request.calls],
             "criticality": request.step.criticality.value,
             "may_be_empty": request.step.may_be_empty,
-            "is_typed": request.step.is_typed,
-            "prompts": [text._asdict() for text in request.step.prompt_texts],
+            "is_typed": request.step._is_typed,
+            "prompts": [text._asdict() for text in request.step._prompt_texts],
             "group": self.group,
         }
         if self.answer is not ...:
@@ -381,11 +381,11 @@ class _Placeholder(Step):
     stored_shape: bytes = b""
 
     @cached_property
-    def class_fields(self) -> dict[str, list[Any]]:
+    def _class_fields(self) -> dict[str, list[Any]]:
         return Shape.decode(self.stored_shape).class_fields() if self.stored_shape else {}
 
     @property
-    def prompt_texts(self) -> tuple[PromptText, ...]:
+    def _prompt_texts(self) -> tuple[PromptText, ...]:
         return self.stored_prompts
 
 

@@ -458,7 +458,7 @@ class LLMVerifier(ThresholdVerifier):
 
     def _prepare(self, request: VerifyInput) -> tuple[JudgeSources, list[str]]:
         """Return the sources and the output's windows. This may read files and the store."""
-        prompts = "".join(it.system for it in request.step.prompt_texts)
+        prompts = "".join(it.system for it in request.step._prompt_texts)
         text = "\n".join([render(request.output), *describe_enums_in(request.output, prompts)])
         size, overlap = self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.

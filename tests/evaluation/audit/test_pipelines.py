@@ -193,7 +193,7 @@ async def test_output_after_a_reviewers_rejection_is_not_covered() -> None:
         return VerificationResult.ok(confidence=1 if output == n else 0.6)
 
     step = await certified(Step("first", read, version="1"), replace(READ, verifier=is_sure))
-    step = under(step, replace(step.bound, threshold=0.1))
+    step = under(step, replace(step._bound, threshold=0.1))
     async with audited([STOPPED], Step("first", read, version="1"), step) as (coordinator, _):
         batch = coordinator.batch(name="rows").aio
         [row] = await batch.rows(status="waiting")

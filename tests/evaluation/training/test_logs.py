@@ -202,7 +202,7 @@ async def test_case_of_a_typed_step_is_not_checked_as_prose() -> None:
     await wrap(Step("read", read, vote=Vote(["a"])), verifier=rules, store=store).run(Task("Read"))
     [case] = await all_cases(store)
     for request in (case.request, LabelledCase.from_dict(case.to_dict()).request):
-        assert request.step.is_typed
+        assert request.step._is_typed
         assert (await rules.verify(request)).passed
 
 
