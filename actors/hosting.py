@@ -365,7 +365,7 @@ class Request(Job):
         self.definition = definition
         self.cached = cached
 
-    def send_reply(self, answer: Reply) -> None:
+    def on_result(self, answer: Reply) -> None:
         """Close the request and queue the reply for the client."""
         self.client_queue.open.pop(self.message.ticket, None)
         self.client_queue.put(answer)
