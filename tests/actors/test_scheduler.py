@@ -164,7 +164,7 @@ def test_dropped_run_starts_nothing_when_worker_is_lost() -> None:
     scheduler.on_permit_reply(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     assert len(workers.sent) == 1
     scheduler.drop(live)
-    scheduler.executor.lost(workers.sent[:1])
+    scheduler.executor.on_requests_lost(workers.sent[:1])
     assert len(workers.sent) == 1
     assert not scheduler.executor._open
 
@@ -184,7 +184,7 @@ def with_outputs(
         scheduler.on_permit_reply(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     pairs = zip(workers.sent, map(encode_output, outputs), strict=True)
-    scheduler.executor.replied(
+    scheduler.executor.on_replies(
         [
             Answered(item.ticket, StepReturned(item.command.call, data, Cost(7)))
             for item, data in pairs
@@ -291,12 +291,12 @@ def test_cancelled_verification_is_not_retried_after_loss() -> None:
     scheduler.adopt(run(hosted, "run"))
     scheduler.on_permit_reply(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     asked = workers.sent[0]
-    scheduler.executor.replied(
+    scheduler.executor.on_replies(
         [Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))]
     )
     assert len(verifiers.sent) == 1
     scheduler.take("run", [cancel_command("somebody")])
-    scheduler.executor.lost(verifiers.sent[:1])
+    scheduler.executor.on_requests_lost(verifiers.sent[:1])
     assert len(verifiers.sent) == 1
 
 
@@ -320,7 +320,7 @@ def with_closed_breakers(
 
 def reply_to_all(scheduler: Scheduler[LiveRun], workers: Requests) -> None:
     sent, workers.sent = workers.sent, []
-    scheduler.executor.replied(
+    scheduler.executor.on_replies(
         [
             Answered(item.ticket, StepReturned(item.command.call, encode_output("Done."), Cost(10)))
             for item in sent
@@ -422,7 +422,7 @@ def test_worker_cannot_reply_for_another_call(forged: str) -> None:
         scheduler.on_permit_reply(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     first, second, third = workers.sent
-    scheduler.executor.replied(
+    scheduler.executor.on_replies(
         [Answered(first.ticket, StepReturned(first.command.call, encode_output("wrong")))]
     )
     [verdict] = verifiers.sent
@@ -430,7 +430,7 @@ def test_worker_cannot_reply_for_another_call(forged: str) -> None:
         "verdict": VerdictReturned(verdict.command.call, VerificationResult.ok(verifier="forged")),
         "output": StepReturned(third.command.call, encode_output("forged")),
     }
-    scheduler.executor.replied([Answered(second.ticket, events[forged])])
+    scheduler.executor.on_replies([Answered(second.ticket, events[forged])])
     store_appends(scheduler)
     assert (live.state.committed, verifiers.sent) == (0, [verdict])
     # The forged reply counts as a lost worker.
