@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, NonRetryableError, Step, StepContext
-from agentraft_ray.batch._rows.pass_rate_watch import watch_for_fall
+from agentraft_ray.batch._rows.pass_rate_watch import watch_pass_rate
 from agentraft_ray.checkpoint._batches.history import MAX_PERIODS, History, Period
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.client import Client
@@ -82,7 +82,7 @@ async def test_approved_row_has_passed_once() -> None:
 
 
 @pytest.mark.slow
-async def test_fall_is_reported_once_and_until_its_rows_are_repaired() -> None:
+async def test_drop_is_reported_once_and_until_its_rows_are_repaired() -> None:
     store = InMemoryCheckpointStore()
     is_broken = True
     step = answer(lambda row: is_broken and row >= 80 and row % 5 > 0)
@@ -106,7 +106,7 @@ def warnings_of(passes: list[bool], order: Iterable[int] | None = None) -> list[
     for done, position in enumerate(order or range(len(passes))):
         head.counts["running"] = len(passes) - done
         head.note_ending(position, "passed" if passes[position] else "failed", is_first=True)
-        watch_for_fall(head, position)
+        watch_pass_rate(head, position)
         found |= dict.fromkeys(head.warnings)
     return list(found)
 
@@ -129,20 +129,20 @@ def test_healthy_batch_has_no_warning(share: float) -> None:
             assert not warnings_of(passes[:500], order)
 
 
-def test_small_decline_and_one_hard_class_are_no_fall() -> None:
+def test_small_decline_and_one_hard_class_are_no_drop() -> None:
     assert not warnings_of(drawn((500, 0.9), (500, 0.7)))
     assert not warnings_of(drawn((300, 0.9), (40, 0.0), (300, 0.9)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [60, 160, 3_000])
-def test_fall_is_found_within_a_hundred_rows(before: int) -> None:
+def test_drop_is_found_within_a_hundred_rows(before: int) -> None:
     for seed in range(10):
         passes = drawn((before, 0.8), (100, 0.14), seed=seed)
         assert len(warnings_of(passes)) == 1
         assert len(warnings_of(passes, reversed(range(len(passes))))) == 1
 
 
-def test_second_fall_has_its_own_warning_only_after_a_recovery() -> None:
+def test_second_drop_has_its_own_warning_only_after_a_recovery() -> None:
     assert len(warnings_of(drawn((1_000, 0.9), (1_500, 0.1)))) == 1
     assert len(warnings_of(drawn((300, 0.9), (150, 0.1), (400, 0.9), (150, 0.1)))) == 2
