@@ -42,7 +42,7 @@ STORED = (
     *(PageContent, DifferenceDraw),
 )
 # The saved layouts list a renamed class under its first name. The stored data has no class names.
-_FIRST_NAMES = {"History": "Course", "PassRateDrop": "Fall"}
+_FIRST_NAMES = {"BatchHistory": "Course", "PassRateDrop": "Fall"}
 
 
 def layouts() -> dict[str, list[str]]:

@@ -23,8 +23,7 @@ from agentraft_ray.batch._exporting.given_rows import (
 from agentraft_ray.batch._exporting.included import Included
 from agentraft_ray.batch._exporting.result_table import ResultTable, TableRow
 from agentraft_ray.batch._exporting.row_reading import read_rows
-from agentraft_ray.batch._planning.renames import read_with_original_keys
-from agentraft_ray.batch._reading.input import BatchInput, InputRow
+from agentraft_ray.batch._reading.input import BatchInput, InputRow, read_with_original_keys
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.outcomes import refresh_rows
 from agentraft_ray.batch._rows.selection import Selection

@@ -28,7 +28,7 @@ from agentraft_ray.batch._planning.mass_changes import ChangeCounter, sample_eve
 from agentraft_ray.batch._planning.missing_rows import MissingRows
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._planning.plan_file import PlanFile, RowEdit
-from agentraft_ray.batch._planning.renames import read_with_original_keys, rename_rows
+from agentraft_ray.batch._planning.renames import rename_rows
 from agentraft_ray.batch._planning.row_checksum import RowChecksum
 from agentraft_ray.batch._planning.row_costs import task_size
 from agentraft_ray.batch._planning.settled_rows import SettledRows
@@ -38,7 +38,13 @@ from agentraft_ray.batch._reading.dropped_columns import (
     encode_cells,
     read_stored_tasks,
 )
-from agentraft_ray.batch._reading.input import InputRow, Inputs, RowReader, is_content_id
+from agentraft_ray.batch._reading.input import (
+    InputRow,
+    Inputs,
+    RowReader,
+    is_content_id,
+    read_with_original_keys,
+)
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED

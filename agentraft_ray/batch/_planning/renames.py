@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-
-from msgspec.structs import replace
+from collections.abc import Sequence
 
 from agentraft_ray.batch._planning.plan_file import Rename
-from agentraft_ray.batch._reading.input import InputRow, RowReader
-from agentraft_ray.checkpoint._batches.table import BatchTable, Head, Transaction
+from agentraft_ray.checkpoint._batches.table import Transaction
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["read_with_original_keys", "rename_rows"]
-
-
-async def read_with_original_keys(
-    reader: RowReader, table: BatchTable, head: Head
-) -> AsyncIterator[list[InputRow]]:
-    """Yield the chunks of an input, in which each renamed row has its original key."""
-    async for rows in reader.chunks(head.salt):
-        keys = await table.resolve_keys(head, [row.key for row in rows])
-        yield [replace(row, key=key) for row, key in zip(rows, keys, strict=True)]
+__all__ = ["rename_rows"]
 
 
 async def rename_rows(renames: Sequence[Rename], transaction: Transaction) -> None:

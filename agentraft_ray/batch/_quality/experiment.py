@@ -24,13 +24,12 @@ from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_
 from agentraft_ray._worker.journal.experiments import unconfirmed_tool
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.batch._planning.plan_file import PlanFile
-from agentraft_ray.batch._planning.renames import read_with_original_keys
 from agentraft_ray.batch._quality.audit_ranks import AuditRanks
 from agentraft_ray.batch._quality.comparer import check_shapes, read_output_shape
 from agentraft_ray.batch._quality.own_outputs import read_own_output
 from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, NO_OUTCOME, SAME_VERSION
 from agentraft_ray.batch._quality.recorded_calls import RecordedCalls
-from agentraft_ray.batch._reading.input import InputRow, RowReader
+from agentraft_ray.batch._reading.input import InputRow, RowReader, read_with_original_keys
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort

@@ -33,7 +33,13 @@ from agentraft_ray.batch._columns.schema import with_locations
 from agentraft_ray.batch._reading.layout import infer_layout, read_index_labels
 from agentraft_ray.batch._reading.sources import Document, Unreadable, is_repeatable, open_source
 from agentraft_ray.batch._results import error_cause
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchSettings,
+    BatchTable,
+    Head,
+    key_of,
+)
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, OutputNotEncodable
@@ -51,6 +57,7 @@ __all__ = [
     "digest_content",
     "encode_answer",
     "is_content_id",
+    "read_with_original_keys",
     "text_of_id",
 ]
 
@@ -441,6 +448,15 @@ class RowReader:
         count: int = 0 if found is None else found[0]
         self._seen.execute("INSERT OR REPLACE INTO seen VALUES (?, ?)", (key, count + 1))
         return count
+
+
+async def read_with_original_keys(
+    reader: RowReader, table: BatchTable, head: Head
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of an input, in which each renamed row has its original key."""
+    async for rows in reader.chunks(head.salt):
+        keys = await table.resolve_keys(head, [row.key for row in rows])
+        yield [replace(row, key=key) for row, key in zip(rows, keys, strict=True)]
 
 
 def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:

@@ -11,8 +11,7 @@ from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._planning.mass_changes import BlockComparison
 from agentraft_ray.batch._planning.plan import Risk
 from agentraft_ray.batch._planning.planner import apply_corrections, check_known_columns
-from agentraft_ray.batch._planning.renames import read_with_original_keys
-from agentraft_ray.batch._reading.input import BatchInput, InputRow
+from agentraft_ray.batch._reading.input import BatchInput, InputRow, read_with_original_keys
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.limits import unpause
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency

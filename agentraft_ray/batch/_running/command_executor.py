@@ -31,7 +31,7 @@ from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.batch._rows.versions import PipelineVersion
-from agentraft_ray.batch._running.commands import Command
+from agentraft_ray.batch._running.commands import BatchCommand
 from agentraft_ray.batch._running.driver import BatchDriver
 from agentraft_ray.batch._running.startup import (
     check_version,
@@ -63,7 +63,7 @@ class CommandExecutor:
         self._is_consumed = False
         self._is_applied = False  # Whether a plan for the input has been applied.
 
-    async def plan(self, table: BatchTable, command: Command) -> BatchPlan:
+    async def plan(self, table: BatchTable, command: BatchCommand) -> BatchPlan:
         """Return the plan of a command without applying it."""
         version = PipelineVersion.of(command.coordinator.compiled) if command.coordinator else None
         planning = self._open_planner(table, command, version, may_stream=False, is_dry=True)
@@ -74,7 +74,7 @@ class CommandExecutor:
     async def execute(
         self,
         table: BatchTable,
-        command: Command,
+        command: BatchCommand,
         on_plan: Callable[[BatchPlan], None] | None,
         progress: Callable[[BatchStatus], None] | None,
     ) -> BatchStatus:
@@ -160,7 +160,7 @@ class CommandExecutor:
     async def _open_planner(
         self,
         table: BatchTable,
-        command: Command,
+        command: BatchCommand,
         version: PipelineVersion | None,
         *,
         may_stream: bool,
@@ -218,7 +218,7 @@ class CommandExecutor:
             yield planner, reader
 
     async def _build_request(
-        self, table: BatchTable, head: Head, command: Command, version: PipelineVersion | None
+        self, table: BatchTable, head: Head, command: BatchCommand, version: PipelineVersion | None
     ) -> PlanRequest:
         context = self._context
         coordinator = command.coordinator
@@ -287,7 +287,7 @@ class CommandExecutor:
         for warning in plan.warnings():
             _log.warning("Batch %s: %s", context.name, warning)
 
-    async def _mark_undone(self, table: BatchTable, command: Command) -> None:
+    async def _mark_undone(self, table: BatchTable, command: BatchCommand) -> None:
         """Mark effects of the command's only row as undone. Raises InvalidConfig."""
         filters = command.filters or RowFilter()
         rows = list[Entry]()
@@ -307,7 +307,7 @@ class CommandExecutor:
 def _note_start(
     head: Head,
     *,
-    command: Command,
+    command: BatchCommand,
     source: object,
     reader: RowReader | None,
     input_id: str,

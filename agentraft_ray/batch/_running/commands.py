@@ -16,10 +16,10 @@ from agentraft_ray.checkpoint._batches.table import Redo
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step
 
-__all__ = ["Command", "build_redo_command", "build_run_command"]
+__all__ = ["BatchCommand", "build_redo_command", "build_run_command"]
 
 
-class Command(NamedTuple):
+class BatchCommand(NamedTuple):
     """A `run`, or with `filters` a retry or fork. Without a `coordinator`, rows are only queued."""
 
     coordinator: CoordinatorPort | None
@@ -30,9 +30,9 @@ class Command(NamedTuple):
     sample: int = 0
 
 
-def build_run_command(context: BatchContext, allow: Allow, sample: int | None) -> Command:
+def build_run_command(context: BatchContext, allow: Allow, sample: int | None) -> BatchCommand:
     """Validate the arguments of a run."""
-    command = Command(context.require_coordinator(), parse_risks(allow), sample=sample or 0)
+    command = BatchCommand(context.require_coordinator(), parse_risks(allow), sample=sample or 0)
     if sample is None:
         return command
     if type(sample) is not int or sample < 1:
@@ -52,7 +52,7 @@ async def build_redo_command(
     allow: Allow,
     filters: RowFilter,
     undone: Collection[str],
-) -> Command:
+) -> BatchCommand:
     """Validate the arguments of a retry or fork."""
     step = redo.step
     given = {name for name, value in filters.items() if value is not None}
@@ -70,7 +70,7 @@ async def build_redo_command(
     if (positions := filters.get("positions")) is not None and undone:
         filters["positions"] = list(positions)  # An iterator would select the row only once.
     redo = replace(redo, is_named=is_named, has_undone=bool(undone))
-    return Command(coordinator, parse_risks(allow), filters, redo, undone)
+    return BatchCommand(coordinator, parse_risks(allow), filters, redo, undone)
 
 
 async def _wrap_pipeline(context: BatchContext, pipeline: Pipeline | Step | str) -> CoordinatorPort:

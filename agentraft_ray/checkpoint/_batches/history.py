@@ -13,7 +13,7 @@ from typing import Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-__all__ = ["ENDINGS", "MAX_PERIODS", "Ending", "History", "Period"]
+__all__ = ["ENDINGS", "MAX_PERIODS", "BatchHistory", "Ending", "Period"]
 
 Ending = Literal["passed", "waiting", "failed"]
 """The outcome of a row that has stopped. A wait for a routine approval counts as "passed"."""
@@ -47,13 +47,13 @@ class Period(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-class History(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class BatchHistory(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """At most `MAX_PERIODS` periods. Each has `period_rows` rows, or fewer if it is the last."""
 
     periods: tuple[Period, ...] = ()
     period_rows: int = 1
 
-    def after(self, endings: Sequence[Ending], write: Period, started_at: float) -> History:
+    def after(self, endings: Sequence[Ending], write: Period, started_at: float) -> BatchHistory:
         """Return the history after one write to the batch.
 
         Args:
@@ -77,7 +77,7 @@ class History(msgspec.Struct, frozen=True, array_like=True, gc=False):
             history = history._with_row(row)
         return history
 
-    def _with_cost(self, write: Period) -> History:
+    def _with_cost(self, write: Period) -> BatchHistory:
         """Add the cost of rows that are still running, or that continue after a decision."""
         if not write.tokens and not write.nano_usd:
             return self
@@ -85,14 +85,14 @@ class History(msgspec.Struct, frozen=True, array_like=True, gc=False):
         cost = Period(tokens=write.tokens, nano_usd=write.nano_usd)
         return replace(self, periods=(*earlier, last + cost))
 
-    def _with_row(self, row: Period) -> History:
+    def _with_row(self, row: Period) -> BatchHistory:
         periods = self.periods
         if periods and sum(periods[-1].rows) < self.period_rows:
             return replace(self, periods=(*periods[:-1], periods[-1] + row))
         if len(periods) < MAX_PERIODS:
             return replace(self, periods=(*periods, row))
         pairs = map(operator.add, periods[::2], periods[1::2])
-        return History((*pairs, row), 2 * self.period_rows)
+        return BatchHistory((*pairs, row), 2 * self.period_rows)
 
 
 def _share(total: int, number: int, parts: int) -> int:

@@ -69,7 +69,7 @@ async def shelf(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shelf]:
 
     monkeypatch.setattr("agentraft_ray.batch._planning.settled_rows.PAGE_ROWS", PAGE)
     monkeypatch.setattr("agentraft_ray.batch._planning.mass_changes._SAMPLE_ROWS", 0)
-    for module in ("_input", "_pairs", "_optimism"):
+    for module in ("_reading.input", "_quality.pairs", "_quality.optimism"):
         monkeypatch.setattr(f"agentraft_ray.batch.{module}.CHUNK_ROWS", PAGE)
     async with made.old, made.new:
         await made.batch(ROWS).run()

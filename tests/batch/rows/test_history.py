@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, NonRetryableError, Step, StepContext
 from agentraft_ray.batch._rows.pass_rate_watch import watch_pass_rate
-from agentraft_ray.checkpoint._batches.history import MAX_PERIODS, History, Period
+from agentraft_ray.checkpoint._batches.history import MAX_PERIODS, BatchHistory, Period
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.client import Client
 from agentraft_ray.coordinator._notify.snapshot import Snapshot, take_snapshot
@@ -32,12 +32,12 @@ async def head_of(store: Any) -> Head:
     return await BatchTable(Client(store).logs, "tickets").head()
 
 
-def whole(history: History) -> Period:
+def whole(history: BatchHistory) -> Period:
     return sum(history.periods, Period())
 
 
 def test_history_is_bounded_and_keeps_its_sums() -> None:
-    history = History()
+    history = BatchHistory()
     for second in range(1, 1_001):
         write = Period(ended_at=second, tokens=10, nano_usd=7)
         history = history.after(["passed", "passed", "failed"], write, 0)
@@ -47,7 +47,7 @@ def test_history_is_bounded_and_keeps_its_sums() -> None:
 
 
 def test_history_omits_the_time_between_two_runs() -> None:
-    history = History().after(["passed"], Period(ended_at=12), started_at=10)
+    history = BatchHistory().after(["passed"], Period(ended_at=12), started_at=10)
     history = history.after(["passed"], Period(ended_at=86_403), started_at=86_400)
     assert [period.seconds for period in history.periods] == [2, 3]
 
