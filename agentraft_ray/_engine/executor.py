@@ -33,6 +33,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
 )
 from agentraft_ray._providers.process_permits import process_permits, warn_unused
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
@@ -133,9 +134,9 @@ class LocalRecorder:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
         return await view_ledger(self._manager.logs, self._run.state, reads_logs=reads_logs)
 
-    async def report_overload(self) -> None:
-        """Notify the run's owner that a call was refused or has timed out."""
-        self._manager.on_overload(self._run)
+    async def report_load(self, notice: LoadNotice) -> None:
+        """Notify the run's owner that a call was slow, refused or timed out."""
+        self._manager.on_load(self._run, notice)
 
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call."""

@@ -63,6 +63,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._result import Commits
 from agentraft_ray._serving.settings import is_not_ready
+from agentraft_ray._util.load import LoadNotice, is_near_timeout
 from agentraft_ray._util.outages import OVERLOADS
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.checkpoint._encryption import Cipher
@@ -312,8 +313,8 @@ class SchedulerHost(Protocol[R_contra]):
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
 
-    def on_overload(self, run: R_contra) -> None:
-        """Handle a batch's run whose step or verifier was refused or has timed out."""
+    def on_load(self, run: R_contra, notice: LoadNotice) -> None:
+        """Handle a batch's run whose step or verifier was slow, refused or timed out."""
 
     def on_effect(self, run: R_contra) -> None:
         """Handle a batch's run that starts an effect, or whose child run has acted."""
@@ -517,7 +518,9 @@ class Scheduler(Generic[R]):
         known = run.hosted.block[step % run.hosted.width]
         try:
             if run.batch and _shows_overload(event):
-                self.host.on_overload(run)
+                self.host.on_load(run, "overload")
+            elif run.batch and type(event) is VerdictReturned and _is_slow(run, event):
+                self.host.on_load(run, "slow")
             elif run.batch and type(event) is StepCalled and _shows_effect(event):
                 self.host.on_effect(run)
             if type(event) is StepReturned:
@@ -839,6 +842,12 @@ def _shows_overload(event: AnyEvent) -> bool:
         failure = event.result.failure
         return failure is not None and failure.kind in OVERLOADS and not is_not_ready(failure)
     return False
+
+
+def _is_slow(run: ActiveRun, event: VerdictReturned) -> bool:
+    # The timeout of a verdict has room for two requests of a judge.
+    request_timeout_s = run.state.plan.policies.verifier_timeout_s / 2
+    return is_near_timeout(event.seconds, request_timeout_s)
 
 
 def _shows_effect(event: StepCalled) -> bool:

@@ -28,6 +28,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
@@ -271,11 +272,11 @@ class ChildRuns:
             return await call(self._fork(logs, coordinator.compiled, child, revision))
 
     async def run(
-        self, child: ChildRequest, mode: ChildMode, *, on_overload: Callable[[], None]
+        self, child: ChildRequest, mode: ChildMode, *, on_load: Callable[[LoadNotice], None]
     ) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
-        In a batch, `on_overload` is called when a call of the child was refused or has timed out.
+        In a batch, `on_load` receives the notices of the child's slow, refused and timed-out calls.
         If this call is cancelled, the child continues. See `stop_children`.
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
@@ -288,13 +289,13 @@ class ChildRuns:
                         coordinator.client.logs, child.run_id, child.task.parent, child.position
                     )
                 )
-            result = await self._follow(wrapped, child, mode, on_overload)
+            result = await self._follow(wrapped, child, mode, on_load)
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, child.run_id, child.task.parent)
             ):
                 # Check the child again. A decision that arrived before this parent was registered
                 # did not wake the parent.
-                return await self._follow(wrapped, child, "resume", on_overload)
+                return await self._follow(wrapped, child, "resume", on_load)
             return result
 
     async def result(self, run_id: str) -> RunResult:
@@ -319,11 +320,11 @@ class ChildRuns:
         wrapped: _Wrapped,
         child: ChildRequest,
         mode: ChildMode,
-        on_overload: Callable[[], None],
+        on_load: Callable[[LoadNotice], None],
     ) -> RunResult:
         def on_notice(_: str, notice: Notice) -> None:
-            if notice == "overload":
-                on_overload()
+            if notice == "overload" or notice == "slow":  # noqa: PLR1714 - narrows the type
+                on_load(notice)
 
         run_id = child.run_id
         coordinator = wrapped.coordinator.result()

@@ -1,8 +1,8 @@
 """The rule that adapts the number of rows in progress. It has no clock and no I/O.
 
-Each round measures the rows that start first under a limit. By Little's law, throughput is the
-limit divided by their latency, so it grows with the limit while latency stays level. A refusal
-lowers the limit immediately. See decision 0090.
+Each round measures the latency of a sample of rows under one limit. By Little's law, throughput is
+the limit divided by that latency. The limit moves in one direction while that pays, and then probes
+both directions in turn. A refusal lowers the limit immediately. See decision 0090.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ _SAMPLE = 50
 _MIN_ROUND_S = 0.5
 _QUORUM = 0.9  # A round does not wait for the slowest rows of its sample.
 _FULL = 0.8  # The share of the limit that must be in use before the limit grows.
-_MIN_GROWTH = 0.03
-_MAX_GROWTH = 0.5
-_LATENCY_CUT = 0.75
+# The relative changes of the limit.
+_MIN_STEP = 0.03
+_PROBE_STEP = 0.25
+_MAX_STEP = 0.5
+_MEASURABLE_RATIO = 1.2  # The throughputs of closer limits differ mostly by chance.
+# The least elasticity of throughput that justifies a higher limit. Half as many rows again must
+# gain 5 %, or 22 % if calls are near their timeouts.
+_MIN_ELASTICITY = 0.12
+_MIN_ELASTICITY_IF_SLOW = 0.5
 _DEEPEST_CUT = 0.25  # The share of the limit that remains after a round of refusals.
-# Multiples of the baseline.
-_LEVEL_LATENCY = 1.25
-_HIGH_LATENCY = 1.6
 _REST_ROUNDS = 4
-_FUTILE = 0.6  # Cuts are undone if they leave this share of the throughput and bring no relief.
+_REST_ROUNDS_AT_CEILING = 8
 _FUTILE_ROUNDS = 3  # Refusals that outlast the cuts of this many rounds do not depend on the load.
 _MAX_TOLERATED_FOR_GROWTH = 0.1
 _TOLERANCE_DECAY = 0.98
@@ -40,9 +43,16 @@ _TOLERANCE_DECAY = 0.98
 
 @dataclass(slots=True)
 class _Round:
-    """The rows that started under one limit. `open` has the start times of sampled rows."""
+    """The rows that started under one limit.
+
+    Attributes:
+        burst: The number of first rows that are not sampled, because they meet a shorter queue
+            than the limit causes.
+        open: The start times of the sampled rows in progress.
+    """
 
     limit: int
+    burst: int = 0
     started_at: float | None = None
     open: dict[int, float] = field(default_factory=dict)
     latencies_s: list[float] = field(default_factory=list)
@@ -51,6 +61,7 @@ class _Round:
     ended: int = 0
     peak: int = 0
     is_overloaded: bool = False
+    is_slow: bool = False
 
     @property
     def size(self) -> int:
@@ -58,12 +69,26 @@ class _Round:
 
 
 class _Level(NamedTuple):
+    """The result of a round."""
+
     limit: int
     rows_per_s: float
+    is_slow: bool
+
+
+def _can_compare(first: _Level, second: _Level) -> bool:
+    return max(first.limit, second.limit) >= _MEASURABLE_RATIO * min(first.limit, second.limit)
+
+
+def _is_worthwhile(lower: _Level, higher: _Level) -> bool:
+    """Return True if the higher limit gains enough throughput."""
+    gain = math.log(higher.rows_per_s / lower.rows_per_s)
+    elasticity = _MIN_ELASTICITY_IF_SLOW if higher.is_slow else _MIN_ELASTICITY
+    return gain >= elasticity * math.log(higher.limit / lower.limit)
 
 
 class AdaptiveConcurrency:
-    """A limit that grows with throughput, and falls on refusals, timeouts and rising latency.
+    """A limit that follows throughput, and falls on refusals and timeouts.
 
     Args:
         max_concurrency: The user's ceiling, which is also the first limit, or None.
@@ -79,17 +104,16 @@ class AdaptiveConcurrency:
         self._ever_refused: set[int] = set()  # Only rows that are still in progress.
         self._round = _Round(self.limit)
         self._cut_rounds: list[_Round] = []  # The rounds with refusals since the last growth.
-        self._baseline_s = math.inf
         self._tolerated = 0.0  # A share of overloaded rows that lower limits did not remove.
-        self._growth = _MAX_GROWTH
+        self._growth = _MAX_STEP
+        self._is_rising = True  # The direction of the next step.
         self._rest = 0
-        self._before_growth: int | None = None
-        self._before_cuts: _Level | None = None
+        self._previous: _Level | None = None
 
     @property
     def bottleneck(self) -> Bottleneck:
         """The reason why the limit is not higher."""
-        is_capped = self._cause == "ramp_up" and self.limit == self._ceiling
+        is_capped = self._cause in ("ramp_up", "latency") and self.limit == self._ceiling
         return self._ceiling_cause if is_capped else self._cause
 
     def note_effect(self) -> None:
@@ -98,8 +122,7 @@ class AdaptiveConcurrency:
             self._ceiling = INITIAL_CONCURRENCY
             self._ceiling_cause = "effects"
             self._cause = "ramp_up"
-            self._before_growth = None
-            self._before_cuts = None
+            self._previous = None
             self._cut_rounds = []
             self._begin(self.limit)
 
@@ -111,7 +134,7 @@ class AdaptiveConcurrency:
         current.peak = max(current.peak, len(self._running))
         if current.started_at is None:
             current.started_at = now
-        if self._is_sampling(now):
+        if len(current.started) > current.burst and self._is_sampling(now):
             current.open[row] = now
 
     def refuse(self, row: int) -> None:
@@ -129,7 +152,14 @@ class AdaptiveConcurrency:
             lowest = math.ceil(_DEEPEST_CUT * current.limit)
             self.limit = min(self.limit, max(lowest, current.peak - excess))
             current.is_overloaded = True
-            self._slow_down("overload")
+            # A first refusal may come long after throughput has stopped rising.
+            self._pause(is_rising=self._is_rising and self._cause == "overload")
+            self._cause = "overload"
+            self._growth = _MIN_STEP
+
+    def note_slow_call(self) -> None:
+        """Note a call that has come near its timeout."""
+        self._round.is_slow = True
 
     def was_refused(self, row: int) -> bool:
         """Return True if a row is in progress, and `refuse` has been called for it."""
@@ -167,37 +197,52 @@ class AdaptiveConcurrency:
 
     def _begin(self, limit: int) -> None:
         self.limit = min(limit, self._ceiling)
-        self._round = _Round(self.limit)
+        burst = max(0, self.limit - len(self._running))
+        self._round = _Round(self.limit, burst)
 
     def _next_limit(self, now: float) -> int:
         current = self._round
-        latencies_s = [*current.latencies_s, *(now - at for at in current.open.values())]
-        latency_s = max(statistics.fmean(latencies_s), 1e-9)
-        # Two standard errors keep random durations from looking like a rise.
-        least_s = latency_s - 2 * statistics.stdev(latencies_s) / math.sqrt(current.size)
-        before_growth = self._before_growth
-        self._before_growth = None
         self._tolerated *= _TOLERANCE_DECAY
         if current.is_overloaded:
             return self._after_refusals()
-        # Latency alone never lowers the limit below its initial value.
-        if self.limit <= INITIAL_CONCURRENCY or self._baseline_s == math.inf:
-            self._baseline_s = latency_s
-        elif latency_s < self._baseline_s:
-            self._baseline_s = (self._baseline_s + latency_s) / 2
-        if least_s > _HIGH_LATENCY * self._baseline_s:
-            self._slow_down("latency")
-            return max(INITIAL_CONCURRENCY, before_growth or self._cut(latency_s))
-        self._before_cuts = None
-        if least_s > _LEVEL_LATENCY * self._baseline_s:
-            self._cause = "latency"
-        elif current.peak < _FULL * self.limit:
+        if current.peak < _FULL * self.limit:
             self._cause = "input"
-        elif self._rest:
+            self._previous = None
+            return self.limit
+        if self._cause == "input":
+            self._cause = "ramp_up"
+        level = self._measure(now)
+        previous = self._previous
+        self._previous = level
+        if previous is not None and _can_compare(previous, level):
+            has_grown = level.limit > previous.limit
+            is_worthwhile = _is_worthwhile(*sorted([previous, level]))
+            if not is_worthwhile:
+                self._cause = "latency"
+                self._growth = _PROBE_STEP
+            elif has_grown and self._cause == "latency":
+                self._cause = "ramp_up"
+            if is_worthwhile != has_grown:
+                self._pause(is_rising=not has_grown)
+                return previous.limit
+        if level.is_slow and not self._is_rising:
+            self._rest = 0
+        if self._rest:
             self._rest -= 1
-        elif self._tolerated <= _MAX_TOLERATED_FOR_GROWTH or self.limit < INITIAL_CONCURRENCY:
-            return self._grow()
-        return self.limit
+            return self.limit
+        if self._is_rising and self.limit == self._ceiling:
+            self._cause = "ramp_up"
+            self._pause(is_rising=False, rounds=_REST_ROUNDS_AT_CEILING)
+            return self.limit
+        return self._grow(level) if self._is_rising else self._shrink(level)
+
+    def _measure(self, now: float) -> _Level:
+        """Return the throughput of the round, without the slowest rows of its sample."""
+        current = self._round
+        ages_s = [now - started_at for started_at in current.open.values()]
+        latencies_s = sorted([*current.latencies_s, *ages_s])[: math.ceil(_QUORUM * current.size)]
+        latency_s = max(statistics.fmean(latencies_s), 1e-9)
+        return _Level(current.limit, current.limit / latency_s, current.is_slow)
 
     def _after_refusals(self) -> int:
         """Return the lowered limit, or the earlier limit if repeated cuts brought no relief."""
@@ -218,27 +263,29 @@ class AdaptiveConcurrency:
         lowest = math.ceil(_DEEPEST_CUT * self._round.limit)
         return max(lowest, self.limit - len(self._ever_refused))
 
-    def _grow(self) -> int:
+    def _grow(self, level: _Level) -> int:
+        if self._tolerated > _MAX_TOLERATED_FOR_GROWTH and self.limit >= INITIAL_CONCURRENCY:
+            return self.limit
         self._cut_rounds = []
         growth = self._growth
-        self._growth = min(_MAX_GROWTH, 2 * self._growth)
-        if growth == _MAX_GROWTH:  # Smaller steps only probe the known bottleneck.
+        if self._cause != "latency":
+            self._growth = min(_MAX_STEP, 2 * growth)
+        if growth == _MAX_STEP:  # Smaller steps only probe the known bottleneck.
             self._cause = "ramp_up"
-        if self.limit < self._ceiling:
-            self._before_growth = self.limit
+        if level.is_slow:
+            growth = min(growth, _PROBE_STEP)
         return math.ceil(self.limit * (1 + growth))
 
-    def _slow_down(self, cause: Bottleneck) -> None:
-        self._cause = cause
-        self._growth = _MIN_GROWTH
-        self._rest = _REST_ROUNDS
+    def _shrink(self, level: _Level) -> int:
+        # Below the initial limit, only calls near their timeouts are a reason to shrink.
+        lowest = 1 if level.is_slow else min(self.limit, INITIAL_CONCURRENCY)
+        self._is_rising = self.limit == lowest
+        if self._is_rising:
+            return self._grow(level)
+        return max(lowest, int(self.limit / (1 + _PROBE_STEP)))
 
-    def _cut(self, latency_s: float) -> int:
-        """Return a lower limit, or the earlier limit if the load was not the cause."""
-        level = _Level(self.limit, self.limit / latency_s)
-        before = self._before_cuts = self._before_cuts or level
-        if level.rows_per_s < _FUTILE * before.rows_per_s:
-            self._baseline_s = latency_s
-            self._before_cuts = None
-            return before.limit
-        return int(self.limit * _LATENCY_CUT)
+    def _pause(self, *, is_rising: bool, rounds: int = _REST_ROUNDS) -> None:
+        """Keep the limit for some rounds, and then probe in this direction."""
+        self._is_rising = is_rising
+        self._rest = rounds
+        self._previous = None

@@ -285,6 +285,8 @@ class BatchDriver:
     def _on_notice(self, run_id: str, notice: Notice) -> None:
         if notice == "overload" and run_id in self._executing:
             self._concurrency.refuse(self._executing[run_id].entry.position)
+        elif notice == "slow" and run_id in self._executing:
+            self._concurrency.note_slow_call()
         elif notice == "effect" and run_id in self._executing:
             self._concurrency.note_effect()
         elif run_id in self._executing:

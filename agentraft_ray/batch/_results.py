@@ -158,7 +158,7 @@ class BatchStatus:
             batch is running.
         bottleneck: Why a running batch does not run more rows at once, or None. "ramp_up": the
             limit is still growing. "overload": calls were refused or timed out. "latency": more
-            rows only made each row slower. "input": rows are not read and started fast enough.
+            rows gained too little throughput. "input": rows are not read and started fast enough.
             "resources": no node has room for a step or model, which `reason` names.
             "provider_jobs": the rows wait for `jobs`.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".

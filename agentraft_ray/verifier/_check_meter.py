@@ -13,6 +13,7 @@ from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, curr
 from agentraft_ray._providers.prices import load_catalogue, pipeline_prices
 from agentraft_ray._providers.request_costs import RequestCosts
 from agentraft_ray._providers.responses import ModelResponse
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
@@ -128,8 +129,8 @@ class CheckMeter:
         if self._exhausted is not None:
             raise self._exhausted
 
-    def note_overload(self) -> None:
-        """Do nothing, because the verdict reports an outage."""
+    def note_load(self, notice: LoadNotice) -> None:
+        """Do nothing, because the verdict reports its outage and its duration."""
 
     def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
         """Do nothing, because a replayed response is free."""

@@ -945,7 +945,7 @@ async def test_overload_in_a_running_step_reaches_the_client(cluster: LocalClust
     client, run_id, seen = await cluster.client(), f"batch.{'0' * 24}", []
 
     async def refused(ctx: Any) -> str:
-        ctx.host.note_overload()
+        ctx.host.note_load("overload")
         await until(lambda: seen, "the notice")
         return "The call has succeeded."
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import heapq
 import math
 import random
+import statistics
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import pytest
 
+from agentraft_ray._util.load import is_near_timeout
 from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 
 
@@ -102,9 +104,80 @@ def test_limit_recovers_if_most_rows_are_refused_at_any_load() -> None:
 
 
 @pytest.mark.slow
-def test_longer_rows_become_the_new_baseline() -> None:
+def test_longer_rows_do_not_stop_the_growth() -> None:
     job = Job(rows=40_000, seconds=lambda row: 1.0 if row < 2_000 else 10.0)
     assert job.limits[-1] > job.limits[2_000]
+
+
+@dataclass
+class Fleet:
+    """Replicas that batch their requests, so that latency rises long before they are full."""
+
+    replicas: Callable[[int], int]  # by the number of rows that have ended
+    rows: int = 40_000
+    timeout_s: float = math.inf
+
+    def __post_init__(self) -> None:
+        rng, rule = random.Random(0), AdaptiveConcurrency(None)
+        running: list[tuple[float, int, float]] = []
+        now, progress, started = 0.0, 0.0, 0
+        self.shares: list[float] = []
+        self.limits: list[int] = []
+        self.latencies_s: list[float] = []
+        for ended in range(self.rows):
+            while len(running) < rule.limit:
+                rule.start(started, now)
+                heapq.heappush(running, (progress + rng.lognormvariate(0, 0.2), started, now))
+                started += 1
+            load = len(running) / self.replicas(ended)
+            share = 1 - math.exp(-load / 25)  # A full replica completes one row a second.
+            due, row, started_at = heapq.heappop(running)
+            now += (due - progress) * load / share
+            progress = due
+            if is_near_timeout(now - started_at, self.timeout_s):
+                rule.note_slow_call()
+            rule.end(row, now)
+            self.shares.append(share)
+            self.limits.append(rule.limit)
+            self.latencies_s.append(now - started_at)
+
+
+@pytest.mark.parametrize("replicas", [4, 16, 32])
+def test_fleet_with_a_gradual_curve_is_filled(replicas: int) -> None:
+    fleet = Fleet(lambda _: replicas)
+    assert statistics.fmean(fleet.shares[20_000:]) >= 0.9
+    assert statistics.median(fleet.limits[20_000:]) <= 150 * replicas
+
+
+def test_limit_follows_a_fleet_that_scales_up() -> None:
+    fleet = Fleet(lambda ended: 2 if ended < 5_000 else 24)
+    assert statistics.fmean(fleet.shares[30_000:]) >= 0.9
+
+
+@pytest.mark.parametrize(("before", "after"), [(16, 2), (64, 12)])
+def test_limit_follows_a_fleet_that_scales_down(before: int, after: int) -> None:
+    fleet = Fleet(lambda ended: before if ended < 20_000 else after, rows=140_000)
+    assert fleet.limits[20_000] > 1_000
+    assert statistics.median(fleet.limits[-10_000:]) <= 150 * after
+    assert statistics.fmean(fleet.shares[-10_000:]) >= 0.9
+
+
+def test_growth_keeps_calls_inside_their_timeout() -> None:
+    assert max(Fleet(lambda _: 16).latencies_s) > 150
+    fleet = Fleet(lambda _: 16, timeout_s=150)
+    assert max(fleet.latencies_s) < 150
+    assert statistics.fmean(fleet.shares[20_000:]) >= 0.7
+
+
+def test_slow_calls_end_the_rest_at_the_ceiling() -> None:
+    fleet = Fleet(lambda ended: 64 if ended < 20_000 else 24, rows=60_000, timeout_s=300)
+    assert fleet.limits[20_000] == 4_000
+    assert fleet.limits[40_000] < 4_000
+
+
+def test_slow_calls_lower_the_limit_below_its_initial_value() -> None:
+    fleet = Fleet(lambda _: 1, rows=5_000, timeout_s=120)
+    assert statistics.median(fleet.limits[2_500:]) < 70
 
 
 def test_unused_limit_does_not_grow() -> None:

@@ -11,8 +11,19 @@ import httpx
 import openai
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, Verifier, llm
+from agentraft_ray import (
+    Limits,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    llm,
+    wrap,
+)
 from agentraft_ray._serving.settings import not_ready
+from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.engine.test_manager_losses import until
@@ -73,6 +84,58 @@ async def test_refusal_lowers_the_limit(retried_by: str, depth: int) -> None:
 
         status = await status_at_last_row(in_children(work, depth), 8, max_concurrency=2)
     assert (status.concurrency, status.bottleneck) == (1, "overload")
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("source", ["prompt", "sdk", "stream", "step", "verdict"])
+async def test_call_near_its_timeout_is_noticed(
+    source: str, depth: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    noticed = []
+    monkeypatch.setattr(AdaptiveConcurrency, "note_slow_call", lambda _: noticed.append(True))
+    # Any call is near a timeout of a minute, and none is near a timeout of years.
+    monkeypatch.setattr("agentraft_ray._util.load._NEAR_TIMEOUT", 1e-5)
+
+    def timeout_s(*sources: str) -> float:
+        return 60 if is_tight and source in sources else 1e8
+
+    async def check(output: str) -> bool:
+        await asyncio.sleep(0.01)
+        return True
+
+    async def work(ctx: StepContext) -> str:
+        await prompt(ctx)
+        reply = await sdk.chat.completions.create(
+            model="m",
+            messages=[{"role": "user", "content": "Go"}],
+            stream=source == "stream",
+            timeout=timeout_s("sdk", "stream"),
+        )
+        if isinstance(reply, openai.AsyncStream):
+            _ = [chunk async for chunk in reply]
+        await asyncio.sleep(0.01)
+        return "The row is done."
+
+    async with (
+        ModelServer(lambda _: Reply(text="Done.")) as server,
+        openai.AsyncOpenAI(base_url=server.base_url("openai"), api_key="unused") as sdk,
+    ):
+        for is_tight in (False, True):
+            url = server.base_url("openai")
+            prompt = llm("Go {n}", model="openai:m", base_url=url, timeout_s=timeout_s("prompt"))
+            inner = Step("work", work, verifier=check, timeout_s=timeout_s("step"))
+
+            async def parent(ctx: StepContext, child: Step = inner) -> Any:
+                return await ctx.run(child, dict(ctx.task.inputs))
+
+            async with wrap(
+                Step("parent", parent) if depth else inner,
+                store="memory",
+                limits=Limits(verifier_timeout_s=timeout_s("verdict")),
+            ) as coordinator:
+                status = await coordinator.batch([{"n": 0}], name="b", goal="Go").aio.run()
+            assert status.succeeded == 1
+            assert bool(noticed) == is_tight
 
 
 @pytest.mark.parametrize(

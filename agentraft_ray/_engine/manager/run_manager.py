@@ -44,6 +44,7 @@ from agentraft_ray._protocol.messages import (
     Verify,
 )
 from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.listed_effects import read_listed
@@ -348,9 +349,9 @@ class RunManager(Generic[P]):
         """Charge the accounts of a run that has advanced or left."""
         self.accounts.note(run)
 
-    def on_overload(self, run: ManagedRun[P]) -> None:
-        """Report that a call of a batch's run was refused or has timed out."""
-        self.on_notice(run.run_id, "overload")
+    def on_load(self, run: ManagedRun[P], notice: LoadNotice) -> None:
+        """Report that a call of a batch's run was slow, refused or timed out."""
+        self.on_notice(run.run_id, notice)
 
     def on_effect(self, run: ManagedRun[P]) -> None:
         """Report that a batch's run has started an effect."""

@@ -6,6 +6,7 @@ import functools
 import json
 import logging
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
@@ -22,6 +23,7 @@ from agentraft_ray._providers.responses import (
     interpret,
 )
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.load import LoadNotice, is_near_timeout
 from agentraft_ray._util.model_errors import kind_of_response
 from agentraft_ray._util.outages import OVERLOADS, http_response_of, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
@@ -146,8 +148,8 @@ class CallMeter(Protocol):
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
 
-    def note_overload(self) -> None:
-        """Note a request that was refused or timed out, even if its SDK will retry it."""
+    def note_load(self, notice: LoadNotice) -> None:
+        """Note a request that was slow, refused or timed out, even if its SDK will retry it."""
 
     def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
         """Note a response that a recorder has supplied without a call."""
@@ -214,8 +216,12 @@ class Exchange:
         on_event: A function that receives each event, or None.
     """
 
-    def __init__(self, request: ModelRequest, *, is_recorded: bool = False) -> None:
+    def __init__(
+        self, request: ModelRequest, timeout_s: float | None = None, *, is_recorded: bool = False
+    ) -> None:
         self.request = request
+        self._timeout_s = timeout_s
+        self._sent_at = 0.0
         self.data: WireData = {}
         self.stream: StreamReader | None = None
         self.is_recorded = is_recorded
@@ -235,6 +241,7 @@ class Exchange:
         """Wait for a permit, and return the context manager in which to send the request."""
         if (meter := inherited(current_meter)) is not None:
             self._permit = await meter.admit(self)
+        self._sent_at = time.monotonic()
         return self._permit.sending() if self._permit else nullcontext()
 
     def received(self, body: Json, usage: ModelUsage | None = None) -> None:
@@ -243,12 +250,13 @@ class Exchange:
         if response.usage is None:
             response = replace(response, usage=usage)
         self.data = body
+        self._note_latency()
         self._charge(response)
 
     def refused(self, status: int) -> None:
         """Report an error status, which ends the call without a charge."""
         if kind_of_response(status) in OVERLOADS and (meter := inherited(current_meter)):
-            meter.note_overload()
+            meter.note_load("overload")
         self.abandon()
 
     def failed(self, error: BaseException) -> None:
@@ -257,7 +265,7 @@ class Exchange:
             return
         outage = outage_of(error)
         if outage and outage.kind in OVERLOADS and (meter := inherited(current_meter)) is not None:
-            meter.note_overload()
+            meter.note_load("overload")
         # A client with `raise_for_status` reports an error status as an exception.
         is_lost = outage is not None and not outage.is_harmless and not http_response_of(error)
         if is_lost or not isinstance(error, Exception):
@@ -277,6 +285,8 @@ class Exchange:
         if (stream := self.stream) is not None:
             stream.feed(event)
             self.events += 1
+            if self.events == 1:
+                self._note_latency()
             if isinstance(self.data, list):
                 self.data.append(event)
             if self.on_event is not None:
@@ -296,6 +306,12 @@ class Exchange:
             if self.stream is None and self._response is None:
                 self._charge(None)
             self.abandon()
+
+    def _note_latency(self) -> None:
+        """Report the call as slow if its first data has arrived near its timeout."""
+        is_slow = is_near_timeout(time.monotonic() - self._sent_at, self._timeout_s)
+        if is_slow and (meter := inherited(current_meter)) is not None:
+            meter.note_load("slow")
 
     def _close(self, *, is_abandoned: bool) -> None:
         with self._closing:

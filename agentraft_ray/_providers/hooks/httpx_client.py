@@ -47,6 +47,7 @@ class _Call(HttpCall):
     def __init__(self, httpx: ModuleType, request: Any, original: Callable[[Any], Any]) -> None:
         content = request.read() if isinstance(request.stream, httpx.ByteStream) else None
         super().__init__(request.method, str(request.url), request.headers, content)
+        self.timeout_s = request.extensions.get("timeout", {}).get("read")
         self._httpx = httpx
         self._request = request
         self._original = original

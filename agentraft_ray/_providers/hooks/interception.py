@@ -48,9 +48,11 @@ class HttpCall(ABC):
         content: The request's body, or b"" if it is a stream or a file.
         response: The library's response, once `send` has returned.
         response_headers: The headers of a model's response, except those that describe its body.
+        timeout_s: How long the client waits for data, or None if that is unlimited or unknown.
     """
 
     is_async = False
+    timeout_s: float | None = None
     response: Any
 
     def __init__(self, method: str, url: str, headers: Mapping[str, str], content: object) -> None:
@@ -131,7 +133,7 @@ async def intercept(call: HttpCall) -> Any:
         if body is not request.body:
             sent, url = with_body(request, call.url, body)
             call.change(url, json.dumps(sent.body).encode())
-        exchange = Exchange(sent, is_recorded=True)
+        exchange = Exchange(sent, call.timeout_s, is_recorded=True)
         exchange.on_event = on_event
         await _exchange(call, exchange)
         if exchange.response is not None and exchange.response.error is not None:
@@ -147,7 +149,7 @@ async def intercept(call: HttpCall) -> Any:
         except ErrorResponse as error:
             return call.supply(*error.response())
         if data is None:
-            await _exchange(call, Exchange(request))
+            await _exchange(call, Exchange(request, call.timeout_s))
             return call.response
     if isinstance(data, list | LiveStream):
         codec = codec_of(request)

@@ -54,7 +54,7 @@ class EngineChat:
         if (fault := await self._wait_for_server(engines)) is not None:
             raise _error_of(fault, config, self.settings)
         body = merged(chat_request(config, traits, system, user), config.options)
-        exchange = Exchange(_request_of(config, body))
+        exchange = Exchange(_request_of(config, body), timeout_s)
         with await exchange.admitted():
             try:
                 response = await self._send_while_running(engines, body, timeout_s)

@@ -486,7 +486,7 @@ class ChildCall(StepCall):
         for _ in range(_MAX_REVIVALS):
             with self._as_parent():
                 result = await execution.recorder.children.run(
-                    request, mode, on_overload=execution.note_overload
+                    request, mode, on_load=execution.note_load
                 )
             if not result.error_fields.get("by_parent"):
                 break

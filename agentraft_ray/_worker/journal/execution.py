@@ -33,6 +33,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
 from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.outages import OVERLOADS, KnownOutage, Outage, outage_of
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._util.throttled_log import warn_once
@@ -86,8 +87,8 @@ class Recorder(Protocol):
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
 
-    async def report_overload(self) -> None:
-        """Notify the run's owner that a call was refused or has timed out."""
+    async def report_load(self, notice: LoadNotice) -> None:
+        """Notify the run's owner that a call was slow, refused or timed out."""
 
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call; see `EntityLeases`."""
@@ -111,8 +112,8 @@ class HostedAttempt(Protocol):
     def step_name(self, step: int) -> str:
         """Return the name of a step of the pipeline."""
 
-    def note_overload(self) -> None:
-        """Note a call that was refused or has timed out."""
+    def note_load(self, notice: LoadNotice) -> None:
+        """Note a call that was slow, refused or timed out."""
 
     def suspend(self) -> None:
         """Stop the step without raising in its code. `Execution.pause` holds the reason."""
@@ -224,7 +225,7 @@ class Execution:
         self.is_interrupted = False
         self.clock_stopped = owner.clock_stopped
         self.step_name = owner.step_name
-        self.note_overload = owner.note_overload
+        self.note_load = owner.note_load
         self._owner = owner
         self._began = time.perf_counter()
         self._entries, self._unordered = _plan_replay(replay.entries)
@@ -750,7 +751,7 @@ class Execution:
             )
             await self.wait_outside(scope, Pause(error, waited_s))
         if outage.kind in OVERLOADS:
-            self.note_overload()
+            self.note_load("overload")
         if isinstance(error, KnownOutage):  # Every row of a batch waits for a model's start.
             warn_once("Steps are waiting, because %s", str(error))
         elif not waited_s:

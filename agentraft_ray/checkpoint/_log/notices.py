@@ -8,10 +8,12 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Literal
 
+from agentraft_ray._util.load import LoadNotice
+
 __all__ = ["Notice", "Notices"]
 
-Notice = Literal["overload", "effect", "changed"]
-"""A call was refused or timed out, an effect started, or a released run has changed."""
+Notice = Literal[LoadNotice, "effect", "changed"]
+"""A call has shown load, an effect started, or a released run has changed."""
 
 
 _Listener = Callable[[str, Notice], None]
