@@ -34,6 +34,7 @@ _CHAINS = Suite(
     "What do checks, retries and rollbacks achieve with a real model?",
     {
         "statements": Entry("chains.command:main", "How often is a long chain right?", ("openai",)),
+        "fine-tune": Entry("chains.fine_tune:main", "Train a model for those chains.", ("openai",)),
         "addresses": Entry(
             "chains.addresses:main", "How good is the pipeline of `make run`?", ("openai",)
         ),

@@ -7,15 +7,17 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from agentraft_ray import OutputRejected, Pipeline, Step, StepContext, Task, llm
 
 LENGTHS = {"4 to 5": range(4, 6), "6 to 9": range(6, 10), "10 to 20": range(10, 21)}
+TRAINING_LENGTH = "4 to 5"  # A fine-tuned model has seen these tables, and is not tested on them.
 TIMEOUT_S = 3600.0  # A local model answers its queue slowly.
 HINT = "Copy one figure of the line, with its parentheses if it has any."
-_INSTRUCTIONS = """\
+INSTRUCTIONS = """\
 Extract the amounts of this year and last year from a line of a financial statement, exactly as \
 printed.
 
@@ -48,6 +50,9 @@ class Statement:
         lines = {f"line{number}": line for number, line in enumerate(self.lines)}
         return Task("Read the statement", {**lines, "total": self.total})
 
+    def adds_up(self, values: Sequence[float]) -> bool:
+        return _adds_up([*values], self.total)
+
 
 def load(folder: Path, count: int | None) -> dict[str, list[Statement]]:
     """Return the first `count` statements of each range of lengths, or all of them."""
@@ -66,6 +71,36 @@ def amount(text: str) -> float | None:
         return 0.0
     found = re.fullmatch(r"([(-])?(\d+(?:\.\d+)?)\)?", text)
     return float(found[2]) * (-1 if found[1] else 1) if found else None
+
+
+def split_words(line: str) -> list[str]:
+    """Return the words of a line. An opening parenthesis stays with its figure."""
+    return line.replace("( ", "(").split()
+
+
+def read_by_rule(line: str) -> float | None:
+    """Return the first of the figures that end a line, without a model.
+
+    Percentages and symbols belong to the figures. A year, or a day before a comma, ends the label.
+    """
+    words = split_words(line.replace("$ ", "$"))
+    first = ""
+    for word in reversed(words[1:]):
+        is_cell = amount(word) is not None or re.search(r"(?i)%|^n/?[am]$|^\W+$", word)
+        if not is_cell or re.fullmatch(r"20[012]\d|\d+,", word):
+            break
+        first = word
+    return amount(first)
+
+
+def engine_options(model: str) -> dict[str, Any] | None:
+    """Return the `engine` setting for a model."""
+    # On a CPU, vLLM caches blocks of 128 tokens, and would compute half the instructions again.
+    return {"server_args": ["--block-size", "32"]} if model.startswith("vllm:") else None
+
+
+def _adds_up(output: list[float], total: float) -> bool:
+    return math.isclose(sum(output), total, rel_tol=0, abs_tol=1e-6)
 
 
 def pipeline(
@@ -87,14 +122,14 @@ def pipeline(
 
     def reader(number: int) -> Step:
         def is_in_line(output: Figure, task: Task) -> bool:
-            words = task.inputs[f"line{number}"].replace("( ", "(").split()
+            words = split_words(task.inputs[f"line{number}"])
             if amount(output.first_number) not in set(map(amount, words)) - {None}:
                 raise OutputRejected(HINT)
             return True
 
         read = llm(
             f"Line: {{line{number}}}",
-            system=_INSTRUCTIONS,
+            system=INSTRUCTIONS,
             output=Figure,
             model=names,
             candidates=candidates,
@@ -115,8 +150,5 @@ def pipeline(
             raise OutputRejected("A reply is not a number.")
         return [value for value in found if value is not None]
 
-    def adds_up(output: list[float], total: float) -> bool:
-        return math.isclose(sum(output), total, rel_tol=0, abs_tol=1e-6)
-
-    last = Step("collect", collect, max_retries=0, verifier=adds_up if is_verified else None)
+    last = Step("collect", collect, max_retries=0, verifier=_adds_up if is_verified else None)
     return Pipeline([*map(reader, range(length)), last])
