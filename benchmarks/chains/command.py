@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
 
 from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer
+from benchmarks.chains.outcomes import Kind, Outcome, apply_rule, count_kinds, grade, plot_outcomes
 from benchmarks.chains.replies import Replies, cached_replies
-from benchmarks.chains.statements import LENGTHS, Figure, Statement, load, pipeline
+from benchmarks.chains.statements import (
+    LENGTHS,
+    TRAINING_LENGTH,
+    Figure,
+    Statement,
+    amount,
+    load,
+    pipeline,
+)
 from benchmarks.datasets.command import default_folder
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
-from benchmarks.harness.results import Results
+from benchmarks.harness.results import Results, check_writable
 from benchmarks.harness.terminal import table
 from examples.local_model import LARGE, SMALL
 
@@ -30,6 +40,8 @@ _POLICIES = {
     "specific hint": ["small", "small"],
     "escalation": ["small", "large"],
     "candidates": ["small"],
+    "tuned, unverified": ["tuned"],
+    "tuned, specific hint": ["tuned", "tuned"],
 }
 
 
@@ -42,6 +54,8 @@ _POLICIES = {
 )
 @click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
 @click.option("--larger-model", help=f"Also measure escalation to this model, such as {LARGE}.")
+@click.option("--tuned-model", help="Also measure vllm:FOLDER, the result of `chains fine-tune`.")
+@click.option("--plot", type=Path, help="Plot the outcomes by length to this file.")
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
 @click.option(
     "--policy",
@@ -58,6 +72,8 @@ def main(
     statements: int | None,
     model: str,
     larger_model: str | None,
+    tuned_model: str | None,
+    plot: Path | None,
     cache: Path,
     chosen: tuple[str, ...],
     lines: str | None,
@@ -65,47 +81,72 @@ def main(
     """Count the right, silently wrong and stopped runs of a real model, by length of the chain."""
     groups = load(data or default_folder("statements"), statements)
     groups = {lines: groups[lines]} if lines else groups
+    if plot:
+        check_writable(plot)
     policies = [*chosen, "escalation"] if larger_model else [*chosen]
-    runs, calls = {}, {}
+    if tuned_model:
+        policies += ["tuned, unverified", "tuned, specific hint"]
+    everything = [statement for group in groups.values() for statement in group]
+    unseen = [one for one in everything if len(one.lines) not in LENGTHS[TRAINING_LENGTH]]
+    outcomes, calls = {}, {}
     with (
-        cached_replies(model, larger_model or model, [Figure], cache) as replies,
+        cached_replies(model, larger_model or model, [Figure], cache, tuned_model) as replies,
         asyncio.Runner() as runner,
     ):
         for policy in policies:
             click.echo(f"measuring: {policy}", err=True)
-            runs[policy], calls[policy] = runner.run(_measure(policy, groups, replies))
-    rows = [
-        (policy, length, *map(str, runs[policy][length].values()))
-        for length in groups
-        for policy in policies
-    ]
-    print(table(("policy", "lines", "right", "silently wrong", "stopped"), rows), end="\n\n")
+            tested = unseen if "tuned" in _POLICIES[policy] else everything
+            outcomes[policy], calls[policy] = runner.run(_measure(policy, tested, replies))
+    outcomes["rule, unverified"] = [apply_rule(one, is_verified=False) for one in everything]
+    outcomes["rule, checks only"] = [apply_rule(one, is_verified=True) for one in everything]
+    runs = _report(outcomes)
     print(table(("policy", "calls"), [(name, str(calls[name].total())) for name in policies]))
-    return Results({"models": [model, larger_model], "runs": runs, "calls": calls})
+    if plot:
+        plot_outcomes(outcomes, plot)
+    return Results({"models": [model, larger_model, tuned_model], "runs": runs, "calls": calls})
+
+
+def _report(outcomes: Mapping[str, Sequence[Outcome]]) -> dict[str, dict[str, dict[Kind, int]]]:
+    """Print the outcomes, and return their counts by policy and length."""
+    runs: dict[str, dict[str, dict[Kind, int]]] = {policy: {} for policy in outcomes}
+    rows = []
+    for name, lengths in LENGTHS.items():
+        for policy, found in outcomes.items():
+            group = [outcome for outcome in found if outcome.lines in lengths]
+            if not group:
+                continue
+            counts = runs[policy][name] = count_kinds(group)
+            share = sum(one.right_lines for one in group) / sum(one.lines for one in group)
+            # Only an unverified chain keeps its first reply to every line.
+            at_first = f"{share:.1%}" if policy.endswith("unverified") else ""
+            rows.append((policy, name, *map(str, counts.values()), at_first))
+    header = ("policy", "lines", "right", "silently wrong", "stopped", "lines right at first")
+    print(table(header, rows), end="\n\n")
+    return runs
 
 
 async def _measure(
-    policy: str, groups: dict[str, list[Statement]], replies: Replies
-) -> tuple[dict[str, Counter[str]], Counter[str]]:
-    """Return a policy's outcomes by length, and its calls by model."""
-    counts = {name: Counter(right=0, wrong=0, stopped=0) for name in groups}
+    policy: str, statements: Sequence[Statement], replies: Replies
+) -> tuple[list[Outcome], Counter[str]]:
+    """Return a policy's outcomes, and its calls by model."""
     slots = asyncio.Semaphore(_MAX_RUNS)
 
-    async def run(group: str, statement: Statement) -> None:
+    async def run(statement: Statement) -> Outcome:
         chain = pipeline(
             len(statement.lines),
             _POLICIES[policy],
             server.base_url("openai"),
-            is_verified=policy != "unverified",
+            is_verified=not policy.endswith("unverified"),
             candidates=_CANDIDATES if policy == "candidates" else None,
         )
         async with slots, wrap(chain, store="memory", on_undecided="fail") as coordinator:
             result = await coordinator.run(statement.task())
-        if not result.success:
-            counts[group]["stopped"] += 1
-        else:
-            counts[group]["right" if result.output == statement.answer else "wrong"] += 1
+        values = [
+            amount(step.output.first_number) if step.status == "committed" else None
+            for step in result.steps[: len(statement.lines)]
+        ]
+        return grade(statement, values, has_shipped=result.success)
 
     async with ModelServer(replies) as server:
-        await asyncio.gather(*(run(name, one) for name, group in groups.items() for one in group))
-    return counts, Counter(request.body["model"] for request in server.requests)
+        outcomes = await asyncio.gather(*map(run, statements))
+    return outcomes, Counter(request.body["model"] for request in server.requests)

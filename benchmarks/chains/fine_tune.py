@@ -11,13 +11,13 @@ import click
 
 from agentraft_ray import Step, llm, wrap
 from benchmarks.chains.statements import (
+    ENGINE,
     INSTRUCTIONS,
     TIMEOUT_S,
     TRAINING_LENGTH,
     Figure,
     Statement,
     amount,
-    engine_options,
     load,
     split_words,
 )
@@ -48,7 +48,7 @@ def main(*, folder: Path, data: Path | None, base: str, labels: int, corrections
     if folder.exists():
         raise click.BadParameter(f"must be a new folder, got {folder}", param_hint="FOLDER")
     statements = load(data or default_folder("statements"), None)[TRAINING_LENGTH]
-    model = {"model": f"vllm:{base}", "engine": engine_options(f"vllm:{base}")}
+    model = {"model": f"vllm:{base}", "engine": ENGINE}
     if corrections:
         examples = asyncio.run(collect_corrections(statements, model))
     else:

@@ -14,18 +14,21 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._prompts.engines import SelfHostedModels
 from agentraft_ray._prompts.output import OutputFormat
 from agentraft_ray._providers import Completion, ProviderConfig, ProviderLimits, generate
 from agentraft_ray._providers.samples import SampledReply
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
-from benchmarks.chains.statements import TIMEOUT_S
+from benchmarks.chains.statements import ENGINE, TIMEOUT_S
 from benchmarks.harness.results import check_writable
 from examples.local_model import serving
 
+_MAX_SELF_HOSTED_TOKENS = 256
+
 
 class Replies:
-    """The script of a `ModelServer` with the models "small", "resampled" and "large".
+    """The script of a `ModelServer` with the models "small", "resampled", "large" and "tuned".
 
     "resampled" is the small model at temperature 1, without the hint. A local model starts when a
     reply is not in the cache, and ends with `servers`.
@@ -35,11 +38,18 @@ class Replies:
     """
 
     def __init__(
-        self, small: str, large: str, outputs: Sequence[type], cache: Path, servers: ExitStack
+        self,
+        small: str,
+        large: str,
+        outputs: Sequence[type],
+        cache: Path,
+        servers: ExitStack,
+        tuned: str | None = None,
     ) -> None:
         self.errors: list[Exception] = []
         self._formats = [*map(OutputFormat, outputs)]
-        self._models = {"small": small, "resampled": small, "large": large}
+        self._models = {"small": small, "resampled": small, "large": large, "tuned": tuned or small}
+        self._engines = SelfHostedModels(ENGINE)
         self._cache = cache
         lines = cache.read_text().splitlines() if cache.exists() else []
         self._known: dict[str, Any] = dict(map(json.loads, lines))
@@ -86,6 +96,8 @@ class Replies:
             reply=next(it.request for it in self._formats if system.endswith(it.instructions)),
             samples=samples,
         )
+        if provider == "vllm":
+            config = self._engines.routed(config, _MAX_SELF_HOSTED_TOKENS)
         return await generate(config, system, prompt)
 
 
@@ -100,7 +112,7 @@ def _choice_of(sample: SampledReply) -> dict[str, Any]:
 
 @contextmanager
 def cached_replies(
-    small: str, large: str, outputs: Sequence[type], cache: Path
+    small: str, large: str, outputs: Sequence[type], cache: Path, tuned: str | None = None
 ) -> Iterator[Replies]:
     """Yield the replies to prompts with these output types. Raises RuntimeError on a failure."""
     check_writable(cache)
@@ -109,6 +121,6 @@ def cached_replies(
         logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
         logger.addHandler(handler)
         stack.callback(logger.removeHandler, handler)
-        yield (replies := Replies(small, large, outputs, cache, stack))
+        yield (replies := Replies(small, large, outputs, cache, stack, tuned))
     if replies.errors:
         raise RuntimeError(f"a model failed: {replies.errors[0]}") from replies.errors[0]

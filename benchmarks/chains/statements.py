@@ -7,15 +7,17 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from agentraft_ray import OutputRejected, Pipeline, Step, StepContext, Task, llm
+from agentraft_ray._serving.settings import EngineOptions
 
 LENGTHS = {"4 to 5": range(4, 6), "6 to 9": range(6, 10), "10 to 20": range(10, 21)}
 TRAINING_LENGTH = "4 to 5"  # A fine-tuned model has seen these tables, and is not tested on them.
 TIMEOUT_S = 3600.0  # A local model answers its queue slowly.
+# On a CPU, vLLM caches blocks of 128 tokens, and would compute half the instructions again.
+ENGINE: EngineOptions = {"server_args": ["--block-size", "32"]}
 HINT = "Copy one figure of the line, with its parentheses if it has any."
 INSTRUCTIONS = """\
 Extract the amounts of this year and last year from a line of a financial statement, exactly as \
@@ -91,12 +93,6 @@ def read_by_rule(line: str) -> float | None:
             break
         first = word
     return amount(first)
-
-
-def engine_options(model: str) -> dict[str, Any] | None:
-    """Return the `engine` setting for a model."""
-    # On a CPU, vLLM caches blocks of 128 tokens, and would compute half the instructions again.
-    return {"server_args": ["--block-size", "32"]} if model.startswith("vllm:") else None
 
 
 def _adds_up(output: list[float], total: float) -> bool:

@@ -7,9 +7,12 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from benchmarks.__main__ import main
-from benchmarks.chains.statements import HINT
+from benchmarks.chains.fine_tune import collect_corrections, collect_labels
+from benchmarks.chains.statements import HINT, Statement, read_by_rule
 
 
 def read_line(request: ProviderRequest) -> Reply:
@@ -55,7 +58,59 @@ async def test_policies_share_cached_replies(tmp_path: Path) -> None:
         "resampling": ["right", "stopped", "stopped"],
         "specific hint": ["stopped", "right", "stopped"],
         "escalation": ["stopped", "stopped", "right"],
+        "rule, unverified": ["right"] * 3,
+        "rule, checks only": ["right"] * 3,
     }
+
+
+async def test_tuned_model_is_not_tested_on_its_training_tables(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with (tmp_path / "statements.jsonl").open("w") as file:
+        for size in (4, 10):
+            lines = ["Hard (5) 7", *["Easy (5) 7"] * (size - 1)]
+            statement = {"lines": lines, "answer": [-5] * size, "total": -5 * size}
+            print(json.dumps(statement), file=file)
+    async with ModelServer(read_line) as server:
+        url = server.base_url("openai")
+        models = f"--model=openai:a@{url}", f"--tuned-model=openai:b@{url}"
+        plot = tmp_path / "plot.svg"
+        _, results = await measure(
+            tmp_path, "statements", f"--data={tmp_path}", f"--plot={plot}", *models
+        )
+    assert results["runs"]["unverified"]["10 to 20"]["wrong"] == 1
+    assert results["runs"]["tuned, specific hint"] == {
+        "10 to 20": {"right": 1, "wrong": 0, "stopped": 0}
+    }
+    assert "90.0%" in capsys.readouterr().out
+    assert "fine-tuned model, verified" in plot.read_text()
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("Revenue $ 1,200 $ 900 33%", 1200),
+        ("Balance at December 31, 2019 ( 40) 12", -40),
+        ("Grants — 260", 0),
+        ("No figure", None),
+    ],
+)
+def test_rule_reads_the_first_of_the_last_figures(line: str, value: float | None) -> None:
+    assert read_by_rule(line) == value
+
+
+async def test_reviewer_corrects_only_tables_that_do_not_add_up() -> None:
+    statements = [
+        Statement(["Hard (5) 7", "Easy (5) 7"], [-5, -5], -10),
+        Statement(["Hard (5) 8", "Easy 5 8"], [-5, 5], 0),  # Its two errors cancel.
+    ]
+    async with ModelServer(read_line) as server:
+        model = {"model": "openai:a", "base_url": server.base_url("openai"), "api_key": "none"}
+        [correction] = await collect_corrections(statements, model)
+        labels = await collect_labels(statements, 3, model)
+    assert correction["prompt"][-1]["content"] == "Line: Hard (5) 7"
+    assert correction["completion"][0]["content"] == '{"first_number": "(5)"}'
+    assert (len(labels), labels[0]) == (3, correction)
 
 
 async def test_invented_address_ships_only_without_checks(tmp_path: Path) -> None:
@@ -85,5 +140,5 @@ async def test_each_retry_draws_new_candidates(tmp_path: Path) -> None:
         model = f"--model=openai:a@{server.base_url('openai')}"
         options = f"--data={tmp_path}", model, "--policy=candidates", "--lines=4 to 5"
         _, results = await measure(tmp_path, *options)
-    assert results["runs"] == {"candidates": {"4 to 5": {"right": 1, "wrong": 0, "stopped": 0}}}
+    assert results["runs"]["candidates"] == {"4 to 5": {"right": 1, "wrong": 0, "stopped": 0}}
     assert await measure(tmp_path, *options) == (0, results)
