@@ -25,6 +25,11 @@ class Address(BaseModel):
     city: str
 
 
+def is_copied(output: Address, text: str) -> bool:
+    """Return True if the row's text has the postcode. Every system runs this check."""
+    return output.postcode in text
+
+
 ANSWER = Address(
     company="Nordlicht Funk GmbH", street="Hafenweg 12", postcode="28195", city="Bremen"
 )

@@ -12,12 +12,14 @@ from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, llm, wrap
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.verifier import DEFAULT_MODELS
-from benchmarks.performance.rows.job import LONG_TEXT, PROMPT, TEXT, Address
+from benchmarks.performance.rows.job import LONG_TEXT, PROMPT, TEXT, Address, is_copied
 from benchmarks.performance.rows.probe import System
 
 _VOTE = Vote(voters=[["openai:a", "openai:b", "openai:c"]])
-single = Pipeline([Step("extract", llm(PROMPT, output=Address, model="openai:a"))])
-voted = Pipeline([Step("extract", llm(PROMPT, output=Address), vote=_VOTE)])
+single = Pipeline(
+    [Step("extract", llm(PROMPT, output=Address, model="openai:a"), verifier=is_copied)]
+)
+voted = Pipeline([Step("extract", llm(PROMPT, output=Address), vote=_VOTE, verifier=is_copied)])
 # The prompts of this model are searched for text to cache.
 cached = Pipeline(
     [Step("extract", llm(PROMPT, output=Address, model=f"openai:{DEFAULT_MODELS['openai']}"))]

@@ -1,4 +1,7 @@
-"""The job in systems without verification. Each imports its packages when it starts."""
+"""The job in other systems, which drop a row that fails its check.
+
+Each system imports its packages when it starts.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from benchmarks.performance.rows.job import PROMPT, Address
+from benchmarks.performance.rows.job import PROMPT, Address, is_copied
 from benchmarks.performance.rows.probe import System
 
 
 @contextmanager
 def sdk(in_flight: int) -> Iterator[System]:
-    """Yield a plain asyncio loop on the OpenAI SDK, which stores nothing until it ends."""
+    """Yield a plain loop on the OpenAI SDK's aiohttp client, which stores nothing until it ends."""
     import openai  # noqa: PLC0415
 
     schema = {"name": "Address", "schema": Address.model_json_schema()}
@@ -31,10 +34,11 @@ def sdk(in_flight: int) -> Iterator[System]:
                     messages=[{"role": "user", "content": PROMPT.format(**row)}],
                     response_format={"type": "json_schema", "json_schema": schema},
                 )
-            return Address.model_validate_json(reply.choices[0].message.content).model_dump()
+            answer = Address.model_validate_json(reply.choices[0].message.content)
+            return answer.model_dump() if is_copied(answer, row["text"]) else {}
 
         slots = asyncio.Semaphore(in_flight)
-        async with openai.AsyncOpenAI() as client:
+        async with openai.AsyncOpenAI(http_client=openai.DefaultAioHttpClient()) as client:
             rows = await asyncio.gather(*map(extract, pq.read_table(source).to_pylist()))
         pq.write_table(pa.Table.from_pylist(rows), target)
 
@@ -62,8 +66,8 @@ def curator(in_flight: int) -> Iterator[System]:
         def prompt(self, row: dict[str, Any]) -> str:
             return PROMPT.format(**row)
 
-        def parse(self, _: dict[str, Any], answer: Address) -> dict[str, Any]:
-            return answer.model_dump()
+        def parse(self, row: dict[str, Any], answer: Address) -> dict[str, Any]:
+            return answer.model_dump() if is_copied(answer, row["text"]) else {}
 
     def run(source: str, target: str) -> None:
         extract(pq.read_table(source).to_pylist()).dataset.to_parquet(target)
