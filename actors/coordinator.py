@@ -25,6 +25,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
 from agentraft_ray.actors.breaker.client import ClusterBreakers
@@ -375,10 +376,10 @@ class CoordinatorActor(ControlledActor):
         request: tuple[Call, int, Cost, Cost] = decode(message, tuple[Call, int, Cost, Cost])
         return encode(await self.manager.accounts.permit_verdict(live, *request))
 
-    async def report_overload(self, run_id: str) -> None:
-        """Notify a run's clients that one of its calls was refused or has timed out."""
+    async def report_load(self, run_id: str, notice: LoadNotice) -> None:
+        """Notify a run's clients that one of its calls was slow, refused or timed out."""
         await self._ready()
-        self._pass_notice(run_id, "overload")
+        self._pass_notice(run_id, notice)
 
     def _pass_notice(self, run_id: str, notice: Notice) -> None:
         if notice != "changed" and (live := self.scheduler.runs.get(run_id)) is not None:

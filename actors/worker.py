@@ -31,6 +31,7 @@ from agentraft_ray._protocol.records import CallRecorded, TaskRecord
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray._worker.child_runs import ChildRuns
@@ -156,10 +157,10 @@ class CoordinatorRecorder:
         )
         return view
 
-    async def report_overload(self) -> None:
-        """Notify the run's owner that a call was refused or has timed out."""
+    async def report_load(self, notice: LoadNotice) -> None:
+        """Notify the run's owner that a call was slow, refused or timed out."""
         with contextlib.suppress(PeerLost):
-            await self._peer().call("report_overload", self._run_id)
+            await self._peer().call("report_load", self._run_id, notice)
 
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call."""

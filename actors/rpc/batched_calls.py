@@ -26,7 +26,7 @@ BATCHED_METHODS = frozenset(
         "permit_verdict",
         "record",
         "recorded",
-        "report_overload",
+        "report_load",
     }
 )
 """The coordinator's methods that steps and verifiers call. They accept and return plain values."""

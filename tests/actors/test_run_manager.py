@@ -941,14 +941,15 @@ async def test_unloaded_run_notifies_its_subscribers(cluster: LocalCluster) -> N
         assert (await client.result(subscribers[run_id])).success
 
 
-async def test_overload_in_a_running_step_reaches_the_client(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("load", ["overload", "slow"])
+async def test_load_in_a_running_step_reaches_the_client(cluster: LocalCluster, load: str) -> None:
     client, run_id, seen = await cluster.client(), f"batch.{'0' * 24}", []
 
     async def refused(ctx: Any) -> str:
-        ctx.host.note_load("overload")
+        ctx.host.note_load(load)
         await until(lambda: seen, "the notice")
         return "The call has succeeded."
 
     with client.client_of(run_id).notices.listening(lambda *notice: seen.append(notice)):
         assert (await client.run(client.host([Step("a", refused)]), run_id)).success
-    assert seen == [(run_id, "overload")]
+    assert seen == [(run_id, load)]
