@@ -85,3 +85,10 @@ def test_batch_account_delays_attempts_only_if_it_has_a_limit(
 ) -> None:
     account = Account("batch", limits, spent, {"owner": Holds(attempts={"read": 1})}, is_batch=True)
     assert account.decide_attempt("read") == decision
+
+
+def test_estimate_of_a_step_has_its_most_tokens_and_its_highest_price() -> None:
+    account = Account("run", LIMITS)
+    account.measure("read", Cost(30, 0.25))
+    account.measure("read", Cost(10, 0.5))
+    assert account.steps == {"read": (2, Cost(30, 0.5))}

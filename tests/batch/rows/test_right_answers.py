@@ -8,7 +8,10 @@ from typing import Any, Literal
 import pytest
 
 from agentraft_ray import Step, StepContext, Vote, wrap
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.batch import AnswerCounts, AsyncBatch
+from agentraft_ray.batch._rows.right_answers import add_label, digest_output
+from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.evaluation import Audit
 from tests.batch.versions import Desk, enter_teams, team
 from tests.expiry import delete_finished
@@ -238,12 +241,11 @@ async def test_invalid_value_of_an_auditor_without_the_pipeline_replaces_no_resu
     assert "The value is invalid" in row.reason
 
 
-async def test_confirmed_value_is_dropped_when_a_later_audit_finds_it_wrong() -> None:
-    desk = Desk(1)
-    batch = await desk.run(coordinator := desk.version("a"))
-    await enter_teams(audit := Audit(coordinator, "week"))
-    [row] = await batch.rows()
-    assert row.answer == team(0)
-    await audit.draw(again=True)
-    await audit.label(row.run_id, "wrong")
-    assert ([row.answer for row in await batch.rows()], await wrong_ids(batch)) == ([None], [0])
+@pytest.mark.parametrize(("judged", "is_kept"), [("cards", False), ("loans", True)])
+def test_value_is_dropped_only_when_a_later_label_finds_it_wrong(
+    judged: str, is_kept: bool
+) -> None:
+    cards, wrong = encode_output("cards"), encode_output(judged)
+    entry = add_label(Entry(0, "0", "0", b""), cards, {}, source="audit", at=1.0)
+    entry = add_label(entry, None, {digest_output(wrong, []): False}, source="comparison", at=2.0)
+    assert entry.right_answer().value == (cards if is_kept else None)

@@ -8,14 +8,16 @@ import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import Cost
+from agentraft_ray._protocol.messages import PrepaidReply
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._rows.limits import admit, is_failing, note_end, pause, unpause
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import BatchSettings, Entry, Head
 
-# How a row ends: passed, failed, undecided or cancelled.
+# How a row ends: passed, awaiting approval, failed, undecided, rejected or cancelled.
 ENDINGS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "p": ({"status": "succeeded"}, ()),
+    "a": ({"status": "waiting", "needs_decision": True}, ("pass",)),
     "f": ({"status": "failed"}, ()),
     "u": ({"status": "waiting", "needs_decision": True}, ("abstain",)),
     "r": ({"status": "waiting", "needs_decision": True}, ("reject",)),
@@ -56,6 +58,8 @@ def pause_kind(head: Head) -> str | None:
         (0.0, "p" * 20 + "f", "failure_rate"),
         (None, "f" * 20, None),
         (None, "u" * 60, "failure_rate"),
+        (None, "a" * 60, None),
+        (0.9, "u" * 60, "failure_rate"),
         (1.0, "f" * 60, None),
     ],
 )
@@ -73,6 +77,7 @@ def test_failure_rate(rate: float | None, endings: str, kind: str | None) -> Non
         (0.2, "ff" + "p" * 8, None, False),
         (0.2, "fff" + "p" * 7, "canary", True),
         (0.2, "uuu" + "p" * 7, None, False),
+        (None, "a" * 10, None, False),
         (1.0, "f" * 10, None, False),
         (None, "c" + "p" * 9, None, True),
         (None, "c" + "p" * 10, None, False),
@@ -157,3 +162,77 @@ def test_failures_before_a_pause_do_not_count_again(settings: dict[str, Any], en
     unpause(head)
     run_rows(head, "ppf")
     assert (head.pause, head.is_canary) == (None, False)
+
+
+def test_canary_starts_only_its_rows_and_is_judged_after_the_last() -> None:
+    head = head_with(canary=2, max_failure_rate=0.0)
+    run_rows(head, "f")
+    assert isinstance(admit(head, new_row(1), "v1"), Entry)
+    head.counts["running"] = 1
+    assert (admit(head, new_row(2), "v1"), head.pause) == ("wait", None)
+    head.counts["running"] = 0
+    assert (admit(head, new_row(2), "v1"), pause_kind(head)) == ("paused", "canary")
+
+
+@pytest.mark.parametrize("spent", [Cost(91, 0.0), Cost(0, 91.0)])
+def test_either_limit_of_a_budget_pauses_the_batch(spent: Cost) -> None:
+    head = head_with(budget_tokens=100, budget_usd=100.0)
+    head.charged, head.largest = Amount.of(spent), Amount.of(Cost(10, 10.0))
+    assert admit(head, new_row(), "v1") == "paused"
+
+
+def test_row_with_a_prepaid_reply_starts_on_any_remainder_of_the_budget() -> None:
+    head = head_with(budget_tokens=100)
+    head.charged, head.largest = Amount.of(Cost(99)), Amount.of(Cost(10))
+    row = replace(new_row(), replies=(PrepaidReply("read", 0, b"request", text="a reply"),))
+    assert isinstance(admit(head, row, "v1"), Entry)
+
+
+@pytest.mark.parametrize(
+    ("status", "cost", "sampled"),
+    [
+        ("succeeded", Cost(), 1),
+        ("failed", Cost(), 0),
+        ("failed", Cost(1), 1),
+        ("failed", Cost(0, 0.01), 1),
+    ],
+)
+def test_row_that_fails_without_a_cost_is_no_sample_of_the_costs(
+    status: Any, cost: Cost, sampled: int
+) -> None:
+    row = admit(head := head_with(), new_row(), "v1")
+    assert isinstance(row, Entry)
+    ended = replace(row, status=status, charged=Amount.of(cost))
+    note_end(head, row, ended, RunTotals(), is_blocked=False)
+    assert (head.sampled, head.largest) == (sampled, Amount.of(cost))
+
+
+@pytest.mark.parametrize(
+    ("limit", "usd", "kind"),
+    [
+        ({"budget_usd": 1.0}, None, "budget"),
+        ({"budget_usd": 1.0}, 0.5, None),
+        ({"budget_tokens": 100}, None, None),
+    ],
+)
+def test_unknown_price_pauses_only_a_budget_in_dollars(
+    limit: dict[str, Any], usd: float | None, kind: str | None
+) -> None:
+    row = admit(head := head_with(**limit), new_row(), "v1")
+    assert isinstance(row, Entry)
+    ended = replace(row, status="succeeded", charged=Amount.of(Cost(1, usd)))
+    note_end(head, row, ended, RunTotals(), is_blocked=False)
+    assert pause_kind(head) == kind
+
+
+def test_rows_that_are_undecided_again_count_for_no_limit() -> None:
+    head = head_with(max_failure_rate=0.0)
+    run_rows(head, "u" * 60, disputed_texts=("summary",), is_undecided_again=True)
+    assert (head.pause, head.disputed) == (None, ())
+
+
+@pytest.mark.parametrize(("agreed", "count"), [(199, 1), (200, 0)])
+def test_disputes_are_counted_only_among_the_first_rows(agreed: int, count: int) -> None:
+    run_rows(head := head_with(), "p" * agreed)
+    run_rows(head, "u", disputed_texts=("summary",))
+    assert head.disputed == (("summary", 1),) * count
