@@ -97,7 +97,7 @@ class Replies:
             samples=samples,
         )
         if provider == "vllm":
-            config = self._engines.routed(config, _MAX_SELF_HOSTED_TOKENS)
+            config = self._engines.route_requests(config, _MAX_SELF_HOSTED_TOKENS)
         return await generate(config, system, prompt)
 
 

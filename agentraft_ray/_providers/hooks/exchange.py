@@ -314,7 +314,7 @@ class Exchange:
     def _note_latency(self) -> None:
         """Report the call as slow if its first data has arrived near its timeout."""
         is_slow = is_near_timeout(time.monotonic() - self._sent_at, self._timeout_s)
-        if is_slow and (meter := inherited(current_meter)) is not None:
+        if is_slow and (meter := get_inherited(current_meter)) is not None:
             meter.note_load("slow")
 
     def _close(self, *, is_abandoned: bool) -> None:
