@@ -39,11 +39,13 @@ def check(value: object) -> Iterator[str]:
     if not ast.get_docstring(node):
         yield name
     if isinstance(node, ast.ClassDef):
-        methods = {child.name: child for child in node.body if isinstance(child, Definition)}
-        for method in methods.values():
-            inherited = any(hasattr(base, method.name) for base in value.__mro__[1:])
-            if not (method.name.startswith("_") or inherited or ast.get_docstring(method)):
-                yield f"{name}.{method.name}"
+        methods = [child for child in node.body if isinstance(child, Definition)]
+        # Overloads and the setter of a property share one docstring.
+        documented = {method.name for method in methods if ast.get_docstring(method)}
+        for missing in {method.name for method in methods} - documented:
+            inherited = any(hasattr(base, missing) for base in value.__mro__[1:])
+            if not (missing.startswith("_") or inherited):
+                yield f"{name}.{missing}"
 
 
 def public_values() -> Iterator[object]:
