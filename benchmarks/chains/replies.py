@@ -14,10 +14,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import tenacity
+
 from agentraft_ray._prompts.engines import SelfHostedModels
 from agentraft_ray._prompts.output import OutputFormat
 from agentraft_ray._providers import Completion, ProviderConfig, ProviderLimits, generate
 from agentraft_ray._providers.samples import SampledReply
+from agentraft_ray._util.outages import KnownOutage
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from benchmarks.chains.statements import ENGINE, TIMEOUT_S
@@ -25,6 +28,12 @@ from benchmarks.harness.results import check_writable
 from examples.local_model import serving
 
 _MAX_SELF_HOSTED_TOKENS = 256
+_START_TIMEOUT_S = 900
+
+
+def _is_starting(error: BaseException) -> bool:
+    """Return True for the error of a self-hosted model whose server is not ready yet."""
+    return isinstance(error, KnownOutage) and not error.outage.needs_operator
 
 
 class Replies:
@@ -80,6 +89,12 @@ class Replies:
         known = self._known.get(key, "unavailable")
         return Reply(text=known) if isinstance(known, str) else Reply(fields={"choices": known})
 
+    @tenacity.retry(
+        retry=tenacity.retry_if_exception(_is_starting),
+        stop=tenacity.stop_after_delay(_START_TIMEOUT_S),
+        wait=tenacity.wait_fixed(1),
+        reraise=True,
+    )
     async def _generate(
         self, model: str, system: str, prompt: str, temperature: float, samples: int
     ) -> Completion:
