@@ -14,6 +14,9 @@ import trl
 
 from examples.fine_tuning.data import Example
 
+_BATCH_SIZE = 8
+_WARMUP_SHARE = 0.05
+
 
 def fine_tune(
     base: str,
@@ -53,9 +56,10 @@ def fine_tune(
             scratch,
             num_train_epochs=epochs,
             learning_rate=learning_rate,
-            warmup_steps=0.05,
+            # Rounding up would give a short training its only step at a learning rate of 0.
+            warmup_steps=int(_WARMUP_SHARE * epochs * len(examples) / _BATCH_SIZE),
             per_device_train_batch_size=1,
-            gradient_accumulation_steps=8,
+            gradient_accumulation_steps=_BATCH_SIZE,
             # assistant_only_loss would need markers that many chat templates lack.
             completion_only_loss=True,
             max_length=None,  # Truncation would cut off the reply.
