@@ -142,7 +142,7 @@ class RunMachine(Run):
         elif isinstance(event, BaseCommand):
             self._take_command(event)
         else:
-            self._tick()
+            self._enforce_deadlines()
         if self.deferred and not self.running_effects:
             self._run_deferred()
         self._open_attempts()
@@ -156,7 +156,7 @@ class RunMachine(Run):
         """
         self.now = now
         if self.state.finished is None and not self._is_drained:
-            self.stop_work(partial(self._release, suspends=suspends), grace_s)
+            self.stop_work(partial(self._park_after_drain, suspends=suspends), grace_s)
 
     def deny(self, call: Call, exhausted: tuple[str, float], now: float) -> None:
         """Fail the run instead of executing an open `RunStep`, which its batch cannot pay for."""
@@ -167,7 +167,7 @@ class RunMachine(Run):
             self.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
         budget.fail(self, attempt.step, *exhausted)
 
-    def _release(self, *, suspends: bool) -> None:
+    def _park_after_drain(self, *, suspends: bool) -> None:
         self._is_drained = True
         self.record_late_costs()
         waits = self.state.parked
@@ -343,7 +343,7 @@ class RunMachine(Run):
                 return
             dispatch.open_attempt(self, min(state.ready - attempts.keys()))
 
-    def _tick(self) -> None:
+    def _enforce_deadlines(self) -> None:
         self.running_effects = {
             name: effect
             for name, effect in self.running_effects.items()

@@ -175,10 +175,12 @@ def _row_text(cells: list[str]) -> str:
     below = "".join(f"\n{block}\n\n" for block in blocks)
     if len(blocks) == sum(map(bool, cells)):
         return below
-    shown = ("(see below)" if _TABLE_ROW.search(cell) else _one_line(cell) for cell in cells)
+    shown = (
+        "(see below)" if _TABLE_ROW.search(cell) else _format_table_cell(cell) for cell in cells
+    )
     return f"| {' | '.join(shown)} |\n{below}"
 
 
-def _one_line(cell: str) -> str:
+def _format_table_cell(cell: str) -> str:
     # With a space, the lines "1" and "200" would read as one number.
     return "; ".join(filter(None, map(str.strip, cell.split("\n")))).replace("|", r"\|")

@@ -439,11 +439,12 @@ class Guard:
         check_imported_together(info.name, self._modules[info.name])
         if isinstance(rule, Verifier):
             self._verifiers.setdefault(info.name, []).append(
-                _VerifierRule(rule, self._unique(info.name, name or rule.name))
+                _VerifierRule(rule, self._choose_unused_name(info.name, name or rule.name))
             )
         elif callable(rule) and not inspect.isclass(rule):
             precondition = _Precondition(
-                rule, self._unique(info.name, name or name_of(rule) or type(rule).__name__)
+                rule,
+                self._choose_unused_name(info.name, name or name_of(rule) or type(rule).__name__),
             )
             _check_parameters(precondition, info)
             self._preconditions.setdefault(info.name, []).append(precondition)
@@ -541,7 +542,7 @@ class Guard:
                 verdicts.append(await rule.check(trace, use_threads=use_threads))
         return verdicts
 
-    def _unique(self, tool: str, name: str) -> str:
+    def _choose_unused_name(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
         return next(
             candidate

@@ -47,7 +47,7 @@ class BatchOperations(Machine):
         for name in (
             "_running.driver._CREATION_GRACE_S",
             "_rows.generations._POLL_S",
-            "_running.stopping._CANCEL_RETRY_S",
+            "_running.cancellation._CANCEL_RETRY_S",
         ):
             self.stack.enter_context(patch(f"agentraft_ray.batch.{name}", 0.002))
         return Payouts(store, counts, Path(self.stack.enter_context(TemporaryDirectory())))

@@ -453,7 +453,7 @@ BUGS |= {
         "twice",
         planted(
             (planner.Planner, "_find_renames", returns_later(None)),
-            (planner.Planner, "_stops", always({})),
+            (planner.Planner, "_find_rejection_reasons", always({})),
         ),
         chain(call("start"), call("decide", renames=True)),
         "renames",

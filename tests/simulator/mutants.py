@@ -768,7 +768,7 @@ BUGS: dict[str, Bug] = {
     "parked_for_ever": planted(
         (transitions.TRANSITIONS, (Phase.PERMIT, PermitDenied), waits_without_a_timer)
     ),
-    "lost_verdict_waited_for": planted((RunMachine, "_tick", never_times_out)),
+    "lost_verdict_waited_for": planted((RunMachine, "_enforce_deadlines", never_times_out)),
     "state_changed_behind_the_log": planted((RunMachine, "feed", changes_unpersisted)),
     "two_probes": planted((ScopedBreakers, "_acquire_probe", allows_parallel_probes)),
     "permit_given_away": planted((RunMachine, "permits", leaks_permits)),

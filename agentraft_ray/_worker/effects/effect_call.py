@@ -210,16 +210,18 @@ class EffectCall(StepCall):
                 history.ids.release(scope.path)
             self._ledger = ledger
             self._undone = len(history.catalog.undone)
-            self._identify(await history.assign(scope, self._effect, is_nested=bool(self._outer)))
+            self._bind_id_and_key(
+                await history.assign(scope, self._effect, is_nested=bool(self._outer))
+            )
             if self._effect.kind == "named" and history.catalog.decided.decisions:
                 status = await self.execution.find_effect(FindEffect(self._changed_id))
                 if status.position >= 0 or status.is_running:
-                    self._identify(self._changed_id)
+                    self._bind_id_and_key(self._changed_id)
         if scope.is_guarded:
             await self._gate.enter(scope)
         return ledger
 
-    def _identify(self, effect_id: bytes) -> None:
+    def _bind_id_and_key(self, effect_id: bytes) -> None:
         """Set the id of the call. Each further effect under a name has its own idempotency key."""
         self.id = effect_id
         effect = self._effect
@@ -256,7 +258,7 @@ class EffectCall(StepCall):
         )
         is_requested = history.has_requested(record.id) and not is_passed_on
         is_in_use = is_requested or record.id not in history.known
-        self._identify(self._changed_id)
+        self._bind_id_and_key(self._changed_id)
         if is_in_use and not self._same_effect():
             message = (
                 f"the effect {name!r} was already requested with other arguments in this run. If "
@@ -359,7 +361,7 @@ class EffectCall(StepCall):
             position = (await execution.find_effect(FindEffect(same.key))).position
         if position >= 0:
             record = await execution.read(position)
-            self._identify(same.key)
+            self._bind_id_and_key(same.key)
             history.note_request(same.key, self.scope.path)
         else:
             [record] = await execution.use_logs(

@@ -25,7 +25,7 @@ from agentraft_ray.batch._jobs.rounds import Need, PurchaseRound, RowNeeds
 from agentraft_ray.batch._jobs.scratch import ScratchList
 from agentraft_ray.batch._jobs.steps import job_steps
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
-from agentraft_ray.batch._rows.limits import check_canary, is_failing, pause
+from agentraft_ray.batch._rows.limits import finish_canary_or_pause, is_failing, pause
 from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.counters import NOTHING
@@ -172,7 +172,7 @@ class JobStage:
 
     def _judge_first_rows(self, head: Head) -> None:
         """Judge the canary or the first rows now, which would otherwise happen after the job."""
-        check_canary(head)
+        finish_canary_or_pause(head)
         if head.settings.canary:
             has_passed = not head.is_canary
         else:

@@ -25,7 +25,6 @@ from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._jobs.steps import describe_jobs
 from agentraft_ray.batch._planning.forecast import CostForecast, Forecaster
 from agentraft_ray.batch._planning.mass_changes import ChangeCounter, sample_evenly
-from agentraft_ray.batch._planning.missing_rows import MissingRows
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._planning.plan_file import PlanFile, RowEdit
 from agentraft_ray.batch._planning.renames import rename_rows
@@ -33,6 +32,7 @@ from agentraft_ray.batch._planning.row_checksum import RowChecksum
 from agentraft_ray.batch._planning.row_costs import task_size
 from agentraft_ray.batch._planning.settled_rows import SettledRows
 from agentraft_ray.batch._planning.store_forecast import StoreForecast, StoreForecaster
+from agentraft_ray.batch._planning.unreadable_rows import UnreadableRows
 from agentraft_ray.batch._reading.dropped_columns import (
     DroppedColumns,
     encode_cells,
@@ -171,7 +171,7 @@ class Planner:
         self._dropped_columns: set[str] = set()
         self._edited_pages: set[int] = set()
         self._blank_run = ""
-        self._unread = MissingRows(table, head.size)
+        self._unread = UnreadableRows(table, head.size)
         self.sample_end = ""  # See `Head`. It is known after `plan`.
 
     @property
@@ -351,7 +351,7 @@ class Planner:
                     await self._count_queued_rows()
                     advance(len(entries))
         await self._classify_unread()
-        stops = await self._find_change_stops() | self._stops()
+        stops = await self._find_change_stops() | self._find_rejection_reasons()
         # A sample is the time to learn that the other rows will not fit.
         store = await self._store_forecast(self._file.measure_unstarted("task_size"))
         if self._request.sample:
@@ -390,7 +390,7 @@ class Planner:
             is_in_input = self._has_input and self._file.row_at(position) is not None
             is_needed = is_in_input if selection is None else selection.may_select_sealed(position)
             if is_needed:
-                await self._unread.require(position)
+                await self._unread.record_error_if_unreadable(position)
             if self._has_input and not is_in_input:
                 # A new row may be this row under another id.
                 self._risks["lost_effects"] += has_effects
@@ -535,7 +535,7 @@ class Planner:
         self._count_risks(old, new, row)
         if self._has_input:
             self._changes.add(old, row)
-            await self._count_losses(old, row)
+            await self._count_history_at_risk(old, row)
         elif self._has_reference and not self._unreadable:
             self._counts["ignored"] += self._differs_from_reference(old, row)
 
@@ -593,7 +593,7 @@ class Planner:
             return not (old.is_gone or self._head.is_source_partial)
         return old.is_gone or row.content != (old.correction or old).content
 
-    async def _count_losses(self, old: Entry, row: InputRow | None) -> None:
+    async def _count_history_at_risk(self, old: Entry, row: InputRow | None) -> None:
         """Count a row whose content may return under another id, without its history."""
         content = (old.correction or old).content
         if row is not None and row.content == content:
@@ -690,7 +690,7 @@ class Planner:
             return suspects > 0
         return suspects > _ORDINARY_NEW_IDS and not self._allows("partial_input")
 
-    def _stops(self) -> dict[Risk, str]:
+    def _find_rejection_reasons(self) -> dict[Risk, str]:
         head = self._head
         request = self._request
         risks = self._risks

@@ -1,1 +1,1 @@
-"""The rules and operations that change one row of a batch."""
+"""The rules that change one row, and the limits by which rows pause their batch."""

@@ -30,13 +30,13 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
-    "admit",
-    "check_canary",
+    "finish_canary_or_pause",
     "is_failing",
-    "note_end",
     "pause",
     "publish_budget",
+    "record_end_and_check_limits",
     "run_budget",
+    "start_row_or_pause",
     "unpause",
 ]
 
@@ -109,11 +109,11 @@ def _rows_within(rest: int, largest: int) -> int:
     return rest // largest if largest else sys.maxsize
 
 
-def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "paused"]:
+def start_row_or_pause(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "paused"]:
     """Return a pending row's entry marked as running, or the reason why it cannot start."""
     settings = head.settings
     running = head.counts["running"]
-    check_canary(head)
+    finish_canary_or_pause(head)
     if head.pause is not None:
         return "paused"
     if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
@@ -164,7 +164,9 @@ def _budget_reason(head: Head, needed: Amount) -> str:
     )
 
 
-def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocked: bool) -> None:
+def record_end_and_check_limits(
+    head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocked: bool
+) -> None:
     """Update the counters for a row that has stopped running, and pause the batch if needed."""
     head.ended += old.status == "running"
     charged = new.charged - old.charged
@@ -185,7 +187,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
         if head.is_canary:
             head.canary_marks += bytes([mark])
     if totals.disputed_texts and old.status == "running" and not totals.is_undecided_again:
-        _count_disputes(head, totals.disputed_texts)
+        _count_disputes_or_pause(head, totals.disputed_texts)
     if head.blocked >= _MAX_BLOCKED:
         pause(
             head,
@@ -201,7 +203,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
             f"The cost of the row at position {new.position} is unknown. {UNPRICED}.",
         )
     elif head.is_canary:
-        check_canary(head)
+        finish_canary_or_pause(head)
     elif turn is not None and (excess := _excess(head, turn, mark)):
         pause(head, "failure_rate", f"{excess}. {_advice(head)}", head.last_failure)
 
@@ -221,7 +223,7 @@ def _note_history(head: Head, old: Entry, new: Entry, mark: Mark) -> None:
         watch_pass_rate(head, new.position)
 
 
-def _count_disputes(head: Head, texts: Collection[str]) -> None:
+def _count_disputes_or_pause(head: Head, texts: Collection[str]) -> None:
     """Count a row's disputed text fields, and pause the batch if most rows dispute one of them."""
     if head.ended - head.disputed_since > _DISPUTE_ROWS or head.settings.max_failure_rate == 1:
         return
@@ -278,7 +280,7 @@ def is_failing(head: Head) -> bool:
     return len(ended) - ended.count(Mark.PASSED) > rate * _MIN_RECENT
 
 
-def check_canary(head: Head) -> None:
+def finish_canary_or_pause(head: Head) -> None:
     """Once the rows of the canary have ended, end the canary or pause the batch."""
     size = head.settings.canary
     if (

@@ -29,7 +29,7 @@ from agentraft_ray._protocol.waits import DECISION_OF
 from agentraft_ray._result import RunResult, complete, status_result_of
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._results import Cause, RowStatus, error_cause, shorten
-from agentraft_ray.batch._rows.limits import note_end, pause
+from agentraft_ray.batch._rows.limits import pause, record_end_and_check_limits
 from agentraft_ray.batch._rows.reruns import list_versions
 from agentraft_ray.batch._rows.right_answers import with_reviewed
 from agentraft_ray.batch._rows.stage_watch import watch_stages
@@ -248,7 +248,9 @@ def record_outcome_and_check_limits(
     if new.status == "running":  # The row is counted when it begins to wait.
         new = replace(new, is_unverified=entry.is_unverified)
     if has_ended or (entry.status == "running" and new.status == "waiting"):
-        note_end(head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended)
+        record_end_and_check_limits(
+            head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended
+        )
     return new
 
 

@@ -46,7 +46,7 @@ class Reruns:
         for entry in entries:
             if entry.has_ended and not self.is_tried(entry):
                 self._sizes[_group(entry)] += 1
-                self._earlier[_group(entry)] |= _earlier_versions(entry)
+                self._earlier[_group(entry)] |= _list_versions_before_reruns(entry)
 
     def is_tried(self, entry: Entry) -> bool:
         """Return True if a row already has the version of the experiment."""
@@ -58,7 +58,7 @@ class Reruns:
         if not (entry.has_ended and self._sizes):
             return False
         [(largest, _)] = self._sizes.most_common(1)
-        earlier = _earlier_versions(entry)
+        earlier = _list_versions_before_reruns(entry)
         if _group(entry) == largest and not self.is_tried(entry):
             return False
         has_left_others = any(version in earlier for version, _ in self._sizes)
@@ -70,7 +70,7 @@ def _group(entry: Entry) -> _Group:
     return entry.version, entry.earlier_versions.count(entry.version)
 
 
-def _earlier_versions(entry: Entry) -> set[str]:
+def _list_versions_before_reruns(entry: Entry) -> set[str]:
     if entry.generation and not entry.earlier_versions:
         return {_ANY}
     return set(entry.earlier_versions).difference(UNSELECTED)

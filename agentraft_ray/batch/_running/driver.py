@@ -31,7 +31,13 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import Cause, RowStatus, error_cause
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.generations import Generations
-from agentraft_ray.batch._rows.limits import admit, is_failing, note_end, pause, run_budget
+from agentraft_ray.batch._rows.limits import (
+    is_failing,
+    pause,
+    record_end_and_check_limits,
+    run_budget,
+    start_row_or_pause,
+)
 from agentraft_ray.batch._rows.outcomes import (
     FINISHED,
     RunOutcome,
@@ -527,7 +533,7 @@ class BatchDriver:
             if work is None or entry.status != "pending":
                 answers[position] = entry
                 continue
-            verdict = admit(head, entry, self._version.id)
+            verdict = start_row_or_pause(head, entry, self._version.id)
             if verdict == "wait":
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
                 head.pace = (rule.limit, "canary" if is_canary else "budget", "")
@@ -900,7 +906,7 @@ def _reset_rejected(cause: Cause, head: Head, entry: Entry) -> Entry | None:
     if entry.status != "running" or entry.log_index:
         return None
     new = replace(entry, status="pending", **cause)
-    note_end(head, entry, new, RunTotals(), is_blocked=True)
+    record_end_and_check_limits(head, entry, new, RunTotals(), is_blocked=True)
     return new
 
 

@@ -389,11 +389,11 @@ class Sources:
         }
 
     @cached_property
-    def _minutes(self) -> frozenset[int]:
+    def _times_of_day(self) -> frozenset[int]:
         return frozenset(minute for index in self.indexes for minute in index.minutes)
 
     def _has_minute(self, minute: int) -> bool:
-        if minute in self._minutes:
+        if minute in self._times_of_day:
             return True
         hour, rest = divmod(minute, 60)
         hours, rests = (
@@ -410,11 +410,11 @@ class Sources:
     def _offset_minutes(self) -> set[int]:
         """The times obtained by adding or subtracting a stated duration from a stated time."""
         offsets = self._durations(_MINUTES)
-        if len(self._minutes) * len(offsets) > _MAX_MOMENTS:
+        if len(self._times_of_day) * len(offsets) > _MAX_MOMENTS:
             return set()
         return {
             minute + sign * offset
-            for minute in self._minutes
+            for minute in self._times_of_day
             for offset in offsets
             for sign in (1, -1)
         }
@@ -449,7 +449,7 @@ class Sources:
         Large groups are skipped, because almost any value would match one of their gaps.
         """
         groups = [
-            self._minutes,
+            self._times_of_day,
             *(
                 {date.toordinal() * 1440 for date in self._dates if (date.year == 5) == kind}
                 for kind in (True, False)

@@ -10,7 +10,13 @@ from msgspec.structs import replace
 from agentraft_ray import Cost
 from agentraft_ray._protocol.messages import PrepaidReply
 from agentraft_ray._protocol.totals import RunTotals
-from agentraft_ray.batch._rows.limits import admit, is_failing, note_end, pause, unpause
+from agentraft_ray.batch._rows.limits import (
+    is_failing,
+    pause,
+    record_end_and_check_limits,
+    start_row_or_pause,
+    unpause,
+)
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import BatchSettings, Entry, Head
 
@@ -36,11 +42,11 @@ def new_row(position: int = 0) -> Entry:
 def run_rows(head: Head, endings: str, **totals: Any) -> None:
     """Start and end one row for each letter of `ENDINGS`. No row but the last may pause."""
     for ending in endings:
-        row = admit(head, new_row(head.ended), "v1")
+        row = start_row_or_pause(head, new_row(head.ended), "v1")
         assert isinstance(row, Entry), head.pause
         fields, verdicts = ENDINGS[ending]
         ended = RunTotals(verdicts=verdicts, **totals)
-        note_end(head, row, replace(row, **fields), ended, is_blocked=False)
+        record_end_and_check_limits(head, row, replace(row, **fields), ended, is_blocked=False)
 
 
 def pause_kind(head: Head) -> str | None:
@@ -141,7 +147,7 @@ def test_row_starts_if_the_budget_covers_the_largest_row_so_far(
     head = head_with(**limit)
     head.charged, head.largest = Amount.of(Cost(spent, spent)), Amount.of(Cost(10, 10.0))
     head.counts["running"], head.sampled = running, sampled
-    row = admit(head, replace(new_row(), log_index=int(has_run)), "v1")
+    row = start_row_or_pause(head, replace(new_row(), log_index=int(has_run)), "v1")
     assert (row.status if isinstance(row, Entry) else row) == verdict
     assert pause_kind(head) == ("budget" if verdict == "paused" else None)
 
@@ -167,25 +173,25 @@ def test_failures_before_a_pause_do_not_count_again(settings: dict[str, Any], en
 def test_canary_starts_only_its_rows_and_is_judged_after_the_last() -> None:
     head = head_with(canary=2, max_failure_rate=0.0)
     run_rows(head, "f")
-    assert isinstance(admit(head, new_row(1), "v1"), Entry)
+    assert isinstance(start_row_or_pause(head, new_row(1), "v1"), Entry)
     head.counts["running"] = 1
-    assert (admit(head, new_row(2), "v1"), head.pause) == ("wait", None)
+    assert (start_row_or_pause(head, new_row(2), "v1"), head.pause) == ("wait", None)
     head.counts["running"] = 0
-    assert (admit(head, new_row(2), "v1"), pause_kind(head)) == ("paused", "canary")
+    assert (start_row_or_pause(head, new_row(2), "v1"), pause_kind(head)) == ("paused", "canary")
 
 
 @pytest.mark.parametrize("spent", [Cost(91, 0.0), Cost(0, 91.0)])
 def test_either_limit_of_a_budget_pauses_the_batch(spent: Cost) -> None:
     head = head_with(budget_tokens=100, budget_usd=100.0)
     head.charged, head.largest = Amount.of(spent), Amount.of(Cost(10, 10.0))
-    assert admit(head, new_row(), "v1") == "paused"
+    assert start_row_or_pause(head, new_row(), "v1") == "paused"
 
 
 def test_row_with_a_prepaid_reply_starts_on_any_remainder_of_the_budget() -> None:
     head = head_with(budget_tokens=100)
     head.charged, head.largest = Amount.of(Cost(99)), Amount.of(Cost(10))
     row = replace(new_row(), replies=(PrepaidReply("read", 0, b"request", text="a reply"),))
-    assert isinstance(admit(head, row, "v1"), Entry)
+    assert isinstance(start_row_or_pause(head, row, "v1"), Entry)
 
 
 @pytest.mark.parametrize(
@@ -200,10 +206,10 @@ def test_row_with_a_prepaid_reply_starts_on_any_remainder_of_the_budget() -> Non
 def test_row_that_fails_without_a_cost_is_no_sample_of_the_costs(
     status: Any, cost: Cost, sampled: int
 ) -> None:
-    row = admit(head := head_with(), new_row(), "v1")
+    row = start_row_or_pause(head := head_with(), new_row(), "v1")
     assert isinstance(row, Entry)
     ended = replace(row, status=status, charged=Amount.of(cost))
-    note_end(head, row, ended, RunTotals(), is_blocked=False)
+    record_end_and_check_limits(head, row, ended, RunTotals(), is_blocked=False)
     assert (head.sampled, head.largest) == (sampled, Amount.of(cost))
 
 
@@ -218,10 +224,10 @@ def test_row_that_fails_without_a_cost_is_no_sample_of_the_costs(
 def test_unknown_price_pauses_only_a_budget_in_dollars(
     limit: dict[str, Any], usd: float | None, kind: str | None
 ) -> None:
-    row = admit(head := head_with(**limit), new_row(), "v1")
+    row = start_row_or_pause(head := head_with(**limit), new_row(), "v1")
     assert isinstance(row, Entry)
     ended = replace(row, status="succeeded", charged=Amount.of(Cost(1, usd)))
-    note_end(head, row, ended, RunTotals(), is_blocked=False)
+    record_end_and_check_limits(head, row, ended, RunTotals(), is_blocked=False)
     assert pause_kind(head) == kind
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, StepContext, wrap
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
-from agentraft_ray.batch._rows.limits import admit, note_end, pause
+from agentraft_ray.batch._rows.limits import pause, record_end_and_check_limits, start_row_or_pause
 from agentraft_ray.batch._rows.revisions import cancel_entry
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import (
@@ -76,7 +76,7 @@ async def writers(store: RunStore, count: int, rows: int, **settings: Any) -> li
 
 
 def started(head: Head, entry: Entry) -> Entry | None:
-    verdict = admit(head, entry, "v1") if entry.status == "pending" else None
+    verdict = start_row_or_pause(head, entry, "v1") if entry.status == "pending" else None
     return verdict if isinstance(verdict, Entry) else None
 
 
@@ -84,7 +84,7 @@ def ended(status: RowStatus, head: Head, entry: Entry) -> Entry | None:
     if entry.status != "running":
         return None
     new = replace(entry, status=status, reason="secret", cost=Amount(10), charged=Amount(10))
-    note_end(head, entry, new, RunTotals(), is_blocked=False)
+    record_end_and_check_limits(head, entry, new, RunTotals(), is_blocked=False)
     return new
 
 

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Iterator
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.errors import ArchiveFileMissing
 
-__all__ = ["MissingRows"]
+__all__ = ["UnreadableRows"]
 
 
-class MissingRows:
+class UnreadableRows:
     """A scan of the first `size` rows of a batch that continues after a missing page."""
 
     def __init__(self, table: BatchTable, size: int) -> None:
@@ -48,7 +48,7 @@ class MissingRows:
         if self._error is not None:
             raise self._error
 
-    async def require(self, position: int) -> None:
+    async def record_error_if_unreadable(self, position: int) -> None:
         """Note that the command is incomplete without a row that `scan` has skipped."""
         if self._error is None:
             try:
