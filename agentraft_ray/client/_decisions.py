@@ -62,7 +62,11 @@ from agentraft_ray.checkpoint._log.wait_index import batch_of, index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
-from agentraft_ray.client._pending_decisions import DecisionCommand, Held, PendingDecisions
+from agentraft_ray.client._pending_decisions import (
+    DecisionCommand,
+    PendingDecision,
+    PendingDecisions,
+)
 from agentraft_ray.client._send_back import check_removed_notes, sending_back
 from agentraft_ray.client._subscriptions import FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
@@ -419,7 +423,9 @@ async def send_decision(
     store = PendingDecisions(logs)
     pending = (await store.read()).get(wait.id)
     if decision.undo_s and reviewers == 1:
-        pending = await store.add(Held(state.run_id, command, time.time() + decision.undo_s))
+        pending = await store.add(
+            PendingDecision(state.run_id, command, time.time() + decision.undo_s)
+        )
     if pending is not None and pending.command.id != command.id:
         raise run.wait_ended_error(wait.id, pending.command)
     return 0 if pending else await deliver(logs, folds, run, command, reviewers)
@@ -523,7 +529,7 @@ async def defer_pending(logs: RunLogs, run_id: str) -> None:
                 await store.remove(final)
 
 
-async def _send_final(logs: RunLogs, pending: Held) -> None:
+async def _send_final(logs: RunLogs, pending: PendingDecision) -> None:
     try:
         run = await RunDecisions.read(logs, pending.run_id)
         if run.has(pending.command.id):  # Another sender may have failed before this.

@@ -20,7 +20,7 @@ DecisionCommand = Approve | Deny | Pick | Edit | Answer | Release | SendBack | A
 """The commands that a reviewer's decision can become."""
 
 
-class Held(msgspec.Struct, frozen=True):
+class PendingDecision(msgspec.Struct, frozen=True):
     """A decision that takes effect at `due_at`. Once it `is_final`, it cannot be undone."""
 
     run_id: str
@@ -29,7 +29,7 @@ class Held(msgspec.Struct, frozen=True):
     is_final: bool = False
 
 
-_ByWait = dict[str, Held]
+_ByWait = dict[str, PendingDecision]
 
 
 class PendingDecisions:
@@ -43,7 +43,7 @@ class PendingDecisions:
         """Return all pending decisions."""
         return await self._stored.read() or {}
 
-    async def add(self, pending: Held) -> Held:
+    async def add(self, pending: PendingDecision) -> PendingDecision:
         """Store a decision unless its wait has one, and return the wait's decision."""
         stored = await self._stored.change(
             lambda old: {pending.command.wait: pending, **(old or {})}
@@ -51,18 +51,18 @@ class PendingDecisions:
         assert stored is not None
         return stored[pending.command.wait]
 
-    async def finalize(self, pending: Held) -> Held | None:
+    async def finalize(self, pending: PendingDecision) -> PendingDecision | None:
         """Return a decision that can no longer be undone, or None if it is gone."""
         final = replace(pending, is_final=True)
         wait_id = pending.command.wait
         await self._swap(pending, {wait_id: final})
         return final if (await self.read()).get(wait_id) == final else None
 
-    async def remove(self, pending: Held) -> bool:
+    async def remove(self, pending: PendingDecision) -> bool:
         """Remove a decision, or return False if it has changed."""
         return await self._swap(pending, {})
 
-    async def _swap(self, pending: Held, new: _ByWait) -> bool:
+    async def _swap(self, pending: PendingDecision, new: _ByWait) -> bool:
         def change(old: _ByWait | None) -> _ByWait | None:
             return old | new if old and old.pop(pending.command.wait, None) == pending else None
 

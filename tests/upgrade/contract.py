@@ -30,19 +30,24 @@ from agentraft_ray.checkpoint._log.labels import RunLabel
 from agentraft_ray.checkpoint._log.lineage import _Lineage
 from agentraft_ray.checkpoint.redis._archive_catalog import FileEntry
 from agentraft_ray.client._erasure.scope import ErasureScope
-from agentraft_ray.client._pending_decisions import Held
+from agentraft_ray.client._pending_decisions import PendingDecision
 from agentraft_ray.coordinator._notify.notifier import _Cursor
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.pipeline import ErrorBound
 
 STORED = (
-    *(Record, ExternalCommand, Shape, RunLabel, _Lineage, Held, Definition),
+    *(Record, ExternalCommand, Shape, RunLabel, _Lineage, PendingDecision, Definition),
     *(Head, Entry, Increment, Layout, Account, Entity),
     *(Sample, AuditRow, ErrorBound, FileIndex, FileEntry, ErasureScope, _Cursor),
     *(PageContent, DifferenceDraw),
 )
 # The saved layouts list a renamed class under its first name. The stored data has no class names.
-_FIRST_NAMES = {"BatchHistory": "Course", "PassRateDrop": "Fall"}
+_FIRST_NAMES = {
+    "BatchHistory": "Course",
+    "PassRateDrop": "Fall",
+    "PendingDecision": "Held",
+    "PlannedSample": "Seat",
+}
 
 
 def layouts() -> dict[str, list[str]]:

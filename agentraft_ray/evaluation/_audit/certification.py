@@ -140,7 +140,7 @@ class PolicyOutcomes:
         passed_after = _passed_after(rows, limit, risk)
         return PolicyResult(
             ", ".join(name for name, named in self.names.items() if named == policy),
-            tuple(tuple(seat.voter for seat in stage) for stage in policy.stages),
+            tuple(tuple(planned.voter for planned in stage) for stage in policy.stages),
             policy.threshold,
             Proportion(wrong, shipped),
             Proportion(size - shipped, size),

@@ -28,7 +28,7 @@ from agentraft_ray._worker.journal.interception import (
     current_interceptor,
 )
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, assign_seats
+from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, plan_samples
 from agentraft_ray.evaluation._audit.step_log import StoredReply, check_declared
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
@@ -125,12 +125,12 @@ class VoteRecorder:
                 "A certified vote must not use a FleetVerifier, because the audit verifies samples "
                 "in its own process. Pass the deployed verifier itself."
             )
-        self.seats = assign_seats(self.vote.voters)
+        self.planned_samples = plan_samples(self.vote.voters)
         self._compiled = compiled
         self._chains: list[list[list[str]]] = []
-        for seat in itertools.chain(*self.seats):
-            self._chains += [] if seat.retry else [[]]
-            self._chains[-1].append([seat.voter])
+        for planned in itertools.chain(*self.planned_samples):
+            self._chains += [] if planned.retry else [[]]
+            self._chains[-1].append([planned.voter])
 
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
@@ -154,7 +154,7 @@ class VoteRecorder:
     async def record(
         self, task: Task, earlier: dict[str, bytes], stored: Mapping[tuple[str, int], StoredReply]
     ) -> tuple[list[Draw], dict[bytes, bytes]]:
-        """Return the sample of each seat, and the encoded outputs by digest.
+        """Return the draw of each planned sample, and the encoded outputs by digest.
 
         A voter is not called if its sample is among the `stored` replies, by their `sample_key`.
 
@@ -208,8 +208,11 @@ class VoteRecorder:
         """
         usable = [outputs[draw.output] if draw.key else None for draw in draws]
         ballots = Ballots(
-            Stage(0, tuple(seat.voter for seat in stage.seats), stage.margin),
-            [(seat.voter, usable[seat.number]) for seat in stage.seats[: stage.drawn]],
+            Stage(0, tuple(planned.voter for planned in stage.planned_samples), stage.margin),
+            [
+                (planned.voter, usable[planned.number])
+                for planned in stage.planned_samples[: stage.drawn]
+            ],
         )
         function = self._compiled.functions[self.position]
         limits = self._compiled.limits
@@ -218,7 +221,7 @@ class VoteRecorder:
         )
         if count.key is None or count.data is None:
             return Merge(count.wanted)
-        closest = draws[stage.seats[count.closest].number]
+        closest = draws[stage.planned_samples[count.closest].number]
         if count.data == outputs[closest.output]:
             return Merge(0, closest, count.closest)
         if closest.evidence:

@@ -127,8 +127,8 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
     recorder = VoteRecorder(coordinator_for(step).compiled, 0)
     tasks = [Task("Count", id=f"t{number}") for number in range(20)]
     rows = [await recorder.record(task, {}, {}) for task in tasks]
-    for policy in candidates(recorder.seats, (0.1, 0.3)).policies:
-        stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
+    for policy in candidates(recorder.planned_samples, (0.1, 0.3)).policies:
+        stages = tuple(tuple(planned.voter for planned in stage) for stage in policy.stages)
         certified, unknown = under(step, bound_for(step, stages, policy.threshold)), 0
         async with coordinator_for(certified, failure_threshold=1000) as coordinator:
             for task, (draws, outputs) in zip(tasks, rows, strict=True):
@@ -182,7 +182,7 @@ async def test_audit_replays_votes_by_field(read: Any, voters: Any, margin: int 
         outcomes, report = await audit.outcomes(), await audit.calibrate(0.8)
     assert "not covered: why." in str(report)
     for policy, replayed in outcomes.outcomes.items():
-        stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
+        stages = tuple(tuple(planned.voter for planned in stage) for stage in policy.stages)
         async with coordinator_for(under(step, bound_for(step, stages))) as coordinator:
             real = [await coordinator.run(Task("Count", {"n": n})) for n in range(30)]
         expected = [(one.success, one.success and one.output["x"] != 0) for one in real]
