@@ -69,10 +69,11 @@ class _Round:
 
 
 class _Level(NamedTuple):
-    """The result of a round."""
+    """The result of a round. `error` is the relative standard error of `rows_per_s`."""
 
     limit: int
     rows_per_s: float
+    error: float
     is_slow: bool
 
 
@@ -84,7 +85,10 @@ def _is_worthwhile(lower: _Level, higher: _Level) -> bool:
     """Return True if the higher limit gains enough throughput."""
     gain = math.log(higher.rows_per_s / lower.rows_per_s)
     elasticity = _MIN_ELASTICITY_IF_SLOW if higher.is_slow else _MIN_ELASTICITY
-    return gain >= elasticity * math.log(higher.limit / lower.limit)
+    needed = elasticity * math.log(higher.limit / lower.limit)
+    # If durations vary so much that this gain cannot be measured, the higher limit is preferred.
+    doubt = max(0.0, math.hypot(lower.error, higher.error) - needed)
+    return gain + doubt >= needed
 
 
 class AdaptiveConcurrency:
@@ -234,15 +238,17 @@ class AdaptiveConcurrency:
             self._cause = "ramp_up"
             self._pause(is_rising=False, rounds=_REST_ROUNDS_AT_CEILING)
             return self.limit
-        return self._grow(level) if self._is_rising else self._shrink(level)
+        return self._grow() if self._is_rising else self._shrink(level)
 
     def _measure(self, now: float) -> _Level:
         """Return the throughput of the round, without the slowest rows of its sample."""
         current = self._round
         ages_s = [now - started_at for started_at in current.open.values()]
-        latencies_s = sorted([*current.latencies_s, *ages_s])[: math.ceil(_QUORUM * current.size)]
-        latency_s = max(statistics.fmean(latencies_s), 1e-9)
-        return _Level(current.limit, current.limit / latency_s, current.is_slow)
+        latencies_s = sorted([*current.latencies_s, *ages_s])
+        latency_s = max(statistics.fmean(latencies_s[: math.ceil(_QUORUM * current.size)]), 1e-9)
+        # The slowest rows count for the error, because another sample may have more of them.
+        error = statistics.stdev(latencies_s) / math.sqrt(current.size) / latency_s
+        return _Level(current.limit, current.limit / latency_s, error, current.is_slow)
 
     def _after_refusals(self) -> int:
         """Return the lowered limit, or the earlier limit if repeated cuts brought no relief."""
@@ -263,7 +269,7 @@ class AdaptiveConcurrency:
         lowest = math.ceil(_DEEPEST_CUT * self._round.limit)
         return max(lowest, self.limit - len(self._ever_refused))
 
-    def _grow(self, level: _Level) -> int:
+    def _grow(self) -> int:
         if self._tolerated > _MAX_TOLERATED_FOR_GROWTH and self.limit >= INITIAL_CONCURRENCY:
             return self.limit
         self._cut_rounds = []
@@ -272,8 +278,6 @@ class AdaptiveConcurrency:
             self._growth = min(_MAX_STEP, 2 * growth)
         if growth == _MAX_STEP:  # Smaller steps only probe the known bottleneck.
             self._cause = "ramp_up"
-        if level.is_slow:
-            growth = min(growth, _PROBE_STEP)
         return math.ceil(self.limit * (1 + growth))
 
     def _shrink(self, level: _Level) -> int:
@@ -281,7 +285,7 @@ class AdaptiveConcurrency:
         lowest = 1 if level.is_slow else min(self.limit, INITIAL_CONCURRENCY)
         self._is_rising = self.limit == lowest
         if self._is_rising:
-            return self._grow(level)
+            return self._grow()
         return max(lowest, int(self.limit / (1 + _PROBE_STEP)))
 
     def _pause(self, *, is_rising: bool, rounds: int = _REST_ROUNDS) -> None:

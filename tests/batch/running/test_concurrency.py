@@ -180,6 +180,13 @@ def test_slow_calls_lower_the_limit_below_its_initial_value() -> None:
     assert statistics.median(fleet.limits[2_500:]) < 70
 
 
+def test_rare_long_rows_do_not_stop_the_growth() -> None:
+    def seconds(row: int) -> float:
+        return 60.0 if random.Random(row).random() < 0.2 else 1.0
+
+    assert Job(rows=12_000, seconds=seconds, spread=0.2).limits[-1] >= 500
+
+
 def test_unused_limit_does_not_grow() -> None:
     job = Job(rows=2_000, supply=30)
     assert (max(job.limits), job.bottleneck) == (100, "input")
