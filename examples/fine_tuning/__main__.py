@@ -3,7 +3,7 @@
     python -m examples.fine_tuning rows.jsonl ./models/first --prompt "Name the team: {text}"
 
 Each line of the file has the prompt's inputs, and the right reply as text under "answer". This
-needs the extras `lora` and `vllm`.
+needs the extras `lora` and `vllm`. A reply can have at most 256 tokens.
 """
 
 from __future__ import annotations
@@ -41,8 +41,10 @@ async def train_and_compare(
     async with wrap_model(base) as coordinator:
         for name, part in (("training", rows[:split]), ("test", rows[split:])):
             batch = coordinator.batch(part, name=name, answer_column="answer")
-            await batch.aio.run()
-        examples = await read_examples(coordinator, "training", "ask")
+            status = await batch.aio.run()
+            if status.state != "finished":
+                raise click.ClickException(f"The batch {name} is {status.state}: {status.reason}")
+        examples = await read_examples(coordinator, "training", "ask", str)
     await asyncio.to_thread(fine_tune, base, examples, folder, epochs=epochs)
     async with wrap_model(folder) as coordinator:
         return await coordinator.batch(name="test").aio.experiment(sample=len(rows) - split)
@@ -58,9 +60,13 @@ def main(table: Path, folder: Path, prompt: str, base: str, epochs: int) -> None
     """Run the recipe, and print the comparison."""
     if folder.exists():
         raise click.BadParameter(f"must be a new folder, got {folder}", param_hint="FOLDER")
-    # A repeated row must not be in both parts.
-    lines = dict.fromkeys(filter(str.strip, table.read_text(encoding="utf-8").splitlines()))
-    rows = [json.loads(line) for line in lines]
+    lines = filter(str.strip, table.read_text(encoding="utf-8").splitlines())
+    try:
+        # Rows with the same request must not be in both parts.
+        rows = [*{prompt.format_map(row): row for row in map(json.loads, lines)}.values()]
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        message = f"must have a JSON object with the prompt's inputs on each line: {error!r}"
+        raise click.BadParameter(message, param_hint="TABLE") from None
     if len(rows) < 1 / _TEST_SHARE:
         raise click.BadParameter(f"must have at least 4 rows, got {len(rows)}", param_hint="TABLE")
     random.Random(0).shuffle(rows)  # noqa: S311
