@@ -172,7 +172,7 @@ def test_killed_download_leaves_nothing_that_loads(folder: Path, s3: str, cache:
     program = f"""
 import os
 from agentraft_ray._serving.addresses import resolve, stores
-stores.manifest_of = lambda *_: os._exit(9)
+stores.build_manifest = lambda *_: os._exit(9)
 resolve({s3!r}).directory()
 """
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 9
