@@ -118,6 +118,13 @@ def cli() -> None:
     """Run agent pipelines in which every step is verified before it is committed.
 
     \b
+    A single run:
+      agentraft run app:pipeline --goal "Refund order A-17" --id ticket-7
+      agentraft show ticket-7
+      agentraft review
+      agentraft resume ticket-7
+
+    \b
     A batch over a table:
       agentraft batch run app:pipeline tickets.csv --name november --goal Answer
       agentraft batch status november

@@ -19,7 +19,7 @@ from tests.evaluation.training.tickets import number_in, text, truth
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 # tests/evaluation/training/with_torch/test_readme.py runs FIRST_STAGE.
-LOOP, SAMPLE, EXPERIMENT, FIRST_STAGE, GUARD = re.findall(
+LOOP, GUARD, SAMPLE, EXPERIMENT, FIRST_STAGE = re.findall(
     r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL
 )
 
