@@ -443,3 +443,16 @@ async def test_repeated_command_does_not_mark_the_new_payment(route: str) -> Non
         with pytest.raises(InvalidConfig, match="already undone"):
             await batch.retry(ids=["a"], undone=["pay"])
     assert bank.paid == [100]
+
+
+@pytest.mark.parametrize("route", ["declared", "repeatable", "keyed"])
+async def test_effect_that_is_undone_twice_runs_a_third_time(route: str) -> None:
+    bank = Bank()
+    async with coordinator_for(bank.step(route, 100)) as coordinator:
+        result = await coordinator.run(TASK)
+        for _ in range(2):
+            bank.payments.clear()
+            fork = await coordinator.fork(result.run_id, "pay", undone=[result.effects[-1].id])
+            async with asyncio.timeout(30):  # Reusing an undone effect would roll back forever.
+                result = await coordinator.resume(fork)
+    assert (result.output, bank.paid) == ("R-3", [100])

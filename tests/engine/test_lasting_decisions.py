@@ -26,7 +26,7 @@ from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, Decision, ReviewItem
 from agentraft_ray.client._pending_decisions import PendingDecisions
-from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig, StoreUnavailable
 from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import Verifier, VerifyInput
@@ -289,6 +289,22 @@ async def test_encrypted_prompt_job_pays_only_for_a_new_prompt() -> None:
         assert await run("Extract {text}", keys.fields("total")) == ("succeeded", 4)
 
 
+async def test_fork_does_not_pay_for_the_calls_of_reused_samples(desk: Desk) -> None:
+    async def read(ctx: StepContext) -> Receipt:
+        async def scan() -> None:
+            ctx.spend(tokens=10)
+
+        await ctx.call(scan, name="scan")
+        return RIGHT
+
+    step = Step("read", read, vote=VOTE)
+    async with desk.wrap(step) as coordinator:
+        assert (await coordinator.run(TASK)).cost.tokens == 20
+    fork = await desk.fork(step)
+    assert (fork.output, fork.cost.tokens) == (RIGHT, 0)
+    assert (await desk.fork(step, discard="samples")).cost.tokens == 20
+
+
 async def test_retry_draws_only_the_sample_that_raised(desk: Desk) -> None:
     step = desk.step(RIGHT, ValueError(), WRONG, RIGHT, RIGHT, vote=VOTE)
     async with desk.wrap(step, on_undecided="fail") as coordinator:
@@ -388,6 +404,25 @@ async def test_correction_reaches_the_table_of_its_batch(desk: Desk) -> None:
             await coordinator.correct(row.run_id, WRONG)
         with pytest.raises(AgentRaftError, match="has no result"):
             await coordinator.correct((await batch.rows())[0].run_id, WRONG)
+
+
+async def test_row_that_is_queued_to_run_again_cannot_be_corrected(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*args: Any, **kwargs: Any) -> str:
+        raise StoreUnavailable("lost")
+
+    async with desk.wrap(desk.step(WRONG, OTHER)) as coordinator:
+        batch = batch_of(coordinator)
+        await batch.run()
+        [row] = await batch.rows()
+        with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
+            patch.setattr("agentraft_ray.batch._rows.generations.fork", fail)
+            await batch.fork("read")
+        with pytest.raises(AgentRaftError, match="not the final run"):
+            await coordinator.correct(row.run_id, RIGHT)
+        await batch.run()
+        assert [row.output for row in await batch.rows()] == [OTHER]
 
 
 def parent_of(step: Step, depth: int = 1) -> Step:

@@ -99,6 +99,13 @@ async def test_new_timestamp_stops(coordinator: Coordinator, seen: Rows, id_colu
     assert len(await batch.to_arrow()) == 13
 
 
+async def test_new_timestamp_stops_for_rows_in_review() -> None:
+    async with coordinator_of(Step("label", lambda _: "billing", needs_approval=True)) as opened:
+        assert (await batch_of(opened, dump(1)).run()).waiting == 12
+        with pytest.raises(PlanRejected, match="12 of 12 finished rows have changed"):
+            await batch_of(opened, dump(2)).run()
+
+
 async def test_new_goal_is_named(coordinator: Coordinator) -> None:
     await batch_of(coordinator, dump(1)).run()
     plan = await batch_of(coordinator, dump(1), goal="Other").plan()
