@@ -39,8 +39,8 @@ _RENEW_S = 3.0
 # is barely delayed and concurrent runs share the cost of a call.
 _LINGER_PER_MESSAGE_S = 0.004
 _MAX_LINGER_S = 0.02
-_MAX_OPEN_CALLS = 2
-_MAX_OPEN_CALLS = 4  # Must exceed `_MAX_OPEN_CALLS`, or the client could not send.
+_MAX_UNANSWERED_CALLS = 2
+_MAX_OPEN_CALLS = 4  # Must exceed `_MAX_UNANSWERED_CALLS`, or the client could not send.
 _MAX_BATCH_BYTES = 4 * 1024 * 1024  # A larger message is sent alone.
 # Ray passes an argument through its object store, which costs more CPU, if the argument exceeds
 # 100 KB or all arguments exceed 10 MB.
@@ -250,7 +250,7 @@ class _ServerSession(_Session):
     def _flush(self) -> None:
         self._next_flush = None
         while len(self._open_calls) > (
-            0 if self._outbox or self.receiver is None else _MAX_OPEN_CALLS
+            0 if self._outbox or self.receiver is None else _MAX_UNANSWERED_CALLS
         ):
             if not (result := self._open_calls.popleft()).cancelled():
                 result.set_result(encode(self._next_batch()))

@@ -229,3 +229,11 @@ async def test_open_calls_fail_with_their_session(is_open: bool) -> None:
     with pytest.raises(PeerLost):
         await client.call("record", (1,))
     assert client.is_lost
+
+
+async def test_client_can_keep_sending_to_an_actor_that_does_not_reply() -> None:
+    network = Network()
+    session, _ = await network.open()
+    for message in MESSAGES[:10]:
+        session.send(message)
+        await until(lambda sent=message: sent in network.actor.inbox.messages, "it arrives")
