@@ -894,7 +894,7 @@ async def test_approval_is_rejected_if_output_changes_while_approvers_rule_runs(
     coordinator, client = wrap(Pipeline([pay]), store=store), Client(store)
 
     class SmallSums(Approvers):
-        async def needed(self, approval: Approval) -> int:
+        async def count_required(self, approval: Approval) -> int:
             assert approval.output in {None, 10}
             await (client.accept if asked_to_run else client.reject)("r", "pay", by="ann")
             assert (await coordinator.resume("r")).status == "waiting"
