@@ -36,7 +36,7 @@ class BlockProcessor:
 
     @property
     def has_started(self) -> bool:
-        """Whether a block has been processed, or is in progress."""
+        """True if the processing of any block has started."""
         return bool(self._shared)
 
     async def process(

@@ -29,8 +29,8 @@ _MIN_STEP = 0.03
 _PROBE_STEP = 0.25
 _MAX_STEP = 0.5
 _MEASURABLE_RATIO = 1.2  # The throughputs of closer limits differ mostly by chance.
-# The least elasticity of throughput that justifies a higher limit. Half as many rows again must
-# gain 5 %, or 22 % if calls are near their timeouts.
+# The least elasticity of throughput that justifies a higher limit. A limit that is 50 % higher
+# must raise throughput by 5 %, or by 22 % if calls are near their timeouts.
 _MIN_ELASTICITY = 0.12
 _MIN_ELASTICITY_IF_SLOW = 0.5
 _DEEPEST_CUT = 0.25  # The share of the limit that remains after a round of refusals.

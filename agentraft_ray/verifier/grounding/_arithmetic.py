@@ -168,7 +168,7 @@ class Arithmetic:
                 if self._may_follow_from_table(claim, limit) or (
                     not shows_work and self._may_follow_from_few(claim)
                 ):
-                    # A match with operands that the output does not show is no proof.
+                    # The match may be a coincidence, because the output omits its operands.
                     claim.support = Support.DOUBTFUL
         if any(claim.support for claim in pending):
             self._explain_all()
