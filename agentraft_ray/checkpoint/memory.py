@@ -923,15 +923,15 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             table = self._unexpired_table(name)
             journal = table.get(JOURNAL, b"")
             holds = journal.startswith(change.consumed)
-            for field, value in change.expected.items():
-                holds &= table.get(field, b"") == value
-            for field, most in change.ceilings:
-                holds &= int(table.get(field, 0)) <= most
+            for key, value in change.expected.items():
+                holds &= table.get(key, b"") == value
+            for key, most in change.ceilings:
+                holds &= int(table.get(key, 0)) <= most
             if holds:
                 self._tables[name] = table
                 table.update(change.values)
-                for field, increment in change.increments:
-                    table[field] = b"%d" % (int(table.get(field, 0)) + increment)
+                for key, increment in change.increments:
+                    table[key] = b"%d" % (int(table.get(key, 0)) + increment)
                 if change.consumed or change.appended:
                     journal = table[JOURNAL] = journal[len(change.consumed) :] + change.appended
                 ttl_s = change.ttl_s if change.ttl_s and not journal else float("inf")

@@ -30,7 +30,7 @@ from agentraft_ray.cluster.kubernetes._resources import (
     Workers,
 )
 
-RAY_VERSION = "2.60.0"
+RAY_VERSION = "2.61.0"
 
 _HEAD_PORTS = {
     "gcs-server": 6379,

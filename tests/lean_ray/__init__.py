@@ -21,7 +21,7 @@ from pathlib import Path
 __all__ = ["lean_ray"]
 
 _FOLDER = Path(__file__).resolve().parent
-_RELEASE = "2.60."  # This code relies on that release's internals. Update it with constraints.txt.
+_RELEASE = "2.61."  # This code relies on that release's internals. Update it with constraints.txt.
 _SETTINGS = {
     "RAY_enable_worker_prestart": "0",  # Otherwise a node starts an idle worker per CPU.
     "RAY_prestart_worker_first_driver": "0",
