@@ -76,6 +76,8 @@ class Provider:
             Otherwise, a server outside `domain` counts as a compatible server of a third party.
         default_model: The model of a judge that names none. A small, cheap model is enough,
             because a verdict is short.
+        first_default_model: The `default_model` of release 0.7, if it has changed since. It stays
+            in the identity of a judge that names no model, so that open batches continue.
         traits: Patterns of model names with their request options. The first match wins, and the
             last pattern must be "", which matches every name.
         compatible_traits: The same for the servers of third parties, if they differ.
@@ -99,6 +101,7 @@ class Provider:
     url: str = ""
     sdk_finds_server: bool = False
     default_model: str
+    first_default_model: str = ""
     traits: _Traits = (("", _SCHEMA),)
     compatible_traits: _Traits = ()
     marked_models: str = ""
@@ -143,15 +146,15 @@ class Provider:
         return install_command(self.extra)
 
 
+# These models reject a request that disables thinking.
+_THINKING_CLAUDE = r"fable|mythos|(?:opus|sonnet)-(?:5-[5-9]|[6-9])(?!\d)"
+
 # Newer models reject a temperature with status 400, or ignore it.
 _ANTHROPIC_TRAITS = (
     (r"claude-(?:2|instant|3|(?:opus|sonnet)-4(?:-0|-1)?(?:-\d{8})?$|4-)", _TOOL),
     (r"(?:haiku|sonnet|opus)-4-[56](?!\d)", _SCHEMA),
     (r"opus-4-|mythos-preview", _SCHEMA._replace(temperature=False)),
-    (
-        r"(?:fable|mythos)-5|opus-5-5",
-        _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False),
-    ),
+    (_THINKING_CLAUDE, _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False)),
     ("", _SCHEMA._replace(thinking=Thinking.OFF, temperature=False)),
 )
 _BEDROCK_TRAITS = (
@@ -159,7 +162,7 @@ _BEDROCK_TRAITS = (
     (r"claude-(?:haiku|sonnet|opus)-4-[56](?!\d)", _SCHEMA),
     (r"claude-opus-4-", _STRICT_TOOL._replace(temperature=False)),
     (
-        r"claude-(?:fable|mythos)|claude-opus-5-5",
+        rf"claude-(?:{_THINKING_CLAUDE})",
         _SCHEMA._replace(thinking=Thinking.LEAST, temperature=False),
     ),
     (r"claude", _SCHEMA._replace(thinking=Thinking.OFF, temperature=False)),
@@ -207,7 +210,7 @@ _COMPATIBLE_TRAITS = (
     ("", _SCHEMA._replace(thinking=Thinking.OFF, template_options=True)),
 )
 
-# The environment is searched in this order. The default models were current in November 2026.
+# The environment is searched in this order. The default models were current in January 2027.
 PROVIDERS: dict[str, Provider] = {
     "bedrock": Provider(
         module="bedrock",
@@ -226,7 +229,8 @@ PROVIDERS: dict[str, Provider] = {
         domain="amazonaws.com",
         url_variables=("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"),
         sdk_finds_server=True,
-        default_model="global.anthropic.claude-haiku-4-5-20251001-v1:0",
+        default_model="global.anthropic.claude-haiku-5-5",
+        first_default_model="global.anthropic.claude-haiku-4-5-20251001-v1:0",
         traits=_BEDROCK_TRAITS,
         # An id without a vendor, such as the ARN of an inference profile, may stand for any model.
         marked_models=r"claude-(?:3-7|3-5-haiku|[a-z]+-(?:[4-9]|\d\d))|amazon\.nova|^[^.]*$",

@@ -705,6 +705,10 @@ class Verifier(ABC):
         """Return the user's functions that a built-in verifier calls, unless it has a version."""
         return ()
 
+    def _get_replacement_model(self) -> str:
+        """Return the default model that has replaced the model in `identity`, or ""."""
+        return ""
+
 
 _MAX_REASON_CHARS = 500
 _MIN_RECORDED_S = 0.001

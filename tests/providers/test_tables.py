@@ -202,3 +202,21 @@ def test_fallback_from_rejected_request_options_terminates(provider: str) -> Non
         traits, steps = other, steps + 1
         seen.append(other)
     assert steps < 10
+
+
+@pytest.mark.parametrize("prefix", ["anthropic:", "bedrock:global.anthropic."])
+@pytest.mark.parametrize(
+    ("model", "thinking"),
+    [
+        ("claude-haiku-5-5", Thinking.OFF),
+        ("claude-sonnet-5", Thinking.OFF),
+        ("claude-sonnet-5-5", Thinking.LEAST),
+        ("claude-opus-5-6", Thinking.LEAST),
+        ("claude-fable-5-2", Thinking.LEAST),
+    ],
+)
+def test_thinking_is_disabled_only_where_claude_accepts_it(
+    prefix: str, model: str, thinking: Thinking
+) -> None:
+    provider, _, name = f"{prefix}{model}".partition(":")
+    assert traits_of(provider, name).thinking is thinking

@@ -313,13 +313,24 @@ class LLMVerifier(ThresholdVerifier):
 
     @property
     def identity(self) -> str:
-        """A string that identifies this verifier by its name and settings."""
+        """A string that identifies this verifier by its name and settings.
+
+        It does not change when a release of AgentRaft replaces the default model.
+        """
+        name = self.name
+        if self._get_replacement_model():
+            name = name.replace(self.model, PROVIDERS[self.provider].first_default_model)
         return (
-            f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
+            f"{name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
             f"window={self._window}, context={self._context_chars}{self._rubric.identity}"
             f"{', blame' if self._may_blame else ''}{self._server}{self._options})"
         )
+
+    def _get_replacement_model(self) -> str:
+        if self._has_default_model and PROVIDERS[self.provider].first_default_model:
+            return self.model
+        return ""
 
     @property
     def _config(self) -> ProviderConfig:
