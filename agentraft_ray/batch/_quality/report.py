@@ -259,7 +259,8 @@ async def summarize_rows(entries: AsyncIterable[Entry]) -> BatchReport:
             before[grades.first] += 1
             after[grades.result] += 1
             own[grades.own] += 1
-            selected += answer.is_exact and answer.source in ("review", "comparison")
+            has_own_value = answer.is_exact or not answer.at
+            selected += has_own_value and answer.source in ("review", "comparison")
             if _is_retried(entry):
                 retried[grades.result] += 1
     return BatchReport(

@@ -34,10 +34,10 @@ def digest_output(output: bytes, effects: list[str]) -> bytes:
     return digest_of_parts(value, *map(str.encode, effects))[:_MARK_BYTES]
 
 
-def with_added(entry: Entry, value: bytes) -> Entry:
-    """Return a row with an encoded answer from a table."""
-    supplied = replace(_get_supplied(entry, LAST_STEP, entry.content), added=value)
-    return _with_supplied(entry, LAST_STEP, supplied)
+def with_added(entry: Entry, value: bytes, source: AnswerSource) -> Entry:
+    """Return a row with an encoded answer from a table. See `Supplied.added_source`."""
+    supplied = _get_supplied(entry, LAST_STEP, entry.content)
+    return _with_supplied(entry, LAST_STEP, replace(supplied, added=value, added_source=source))
 
 
 def with_reviewed(entry: Entry, value: bytes, at: float) -> Entry:

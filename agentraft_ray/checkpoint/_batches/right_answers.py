@@ -60,17 +60,20 @@ class Supplied(msgspec.Struct, frozen=True, omit_defaults=True):
         content: The `Entry.content` that they answer.
         added: The encoded answer from a later table, which overrides the `answer_column`.
         human: The labels and corrections of humans.
+        added_source: "comparison" if that table favoured the rows that differ in an experiment.
     """
 
     content: bytes
     added: bytes | None = None
     human: RightAnswer | None = None
+    added_source: AnswerSource = "table"
 
     def over(self, column: bytes | None) -> RightAnswer | None:
         """Return the right answer, given the encoded cell of the `answer_column`."""
         from_table = self.added or column
         if self.human is None:
-            return None if from_table is None else RightAnswer(from_table)
+            source = self.added_source if column is None else "table"
+            return None if from_table is None else RightAnswer(from_table, source)
         if self.human.value is None:
             return replace(self.human, value=from_table)
         return self.human

@@ -6,14 +6,14 @@ import asyncio
 import itertools
 import statistics
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
 from typing import Any, get_args
 
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.identity import is_experiment
-from agentraft_ray._util.intervals import Proportion
+from agentraft_ray._util.intervals import Proportion, excess_p_value
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
@@ -21,6 +21,7 @@ from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.pairs import PairReader
 from agentraft_ray.batch._quality.trained_rows import (
     TrainedRows,
     add_batch,
@@ -28,7 +29,8 @@ from agentraft_ray.batch._quality.trained_rows import (
 )
 from agentraft_ray.batch._reading.input import encode_answer, text_of_id
 from agentraft_ray.batch._rows.right_answers import add_label, with_added
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
+from agentraft_ray.checkpoint._batches.right_answers import AnswerSource
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, read_experiments
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.client._client import Client
@@ -66,6 +68,7 @@ from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Audit"]
 
+_SELECTION_RISK = 0.01  # The chance that a random sample of answers counts as selected.
 _NO_FRESH_ROWS = (
     "The sample must have labelled rows that trained no verifier and were not labelled before the "
     "pipeline changed, got none. Rows that were only checked again do not count. Label more rows, "
@@ -357,6 +360,9 @@ class Audit:
     async def add_answers(self, answers: Mapping[Any, Any]) -> None:
         """Store known answers for the last step, as if they had been in the `answer_column`.
 
+        If the answers favour the rows that differ in an experiment, they count as the labels of a
+        comparison. They then train a verifier, but do not measure it.
+
         Args:
             answers: The correct outputs, by the id of their row. Blank answers are skipped.
 
@@ -381,13 +387,34 @@ class Audit:
             )
 
         grader = Grader.of_pipeline(self._client, self._table, self._grader.compiled)
-        added = [
-            (one.position, partial(_with_added, value)) for one in found if (value := given[one.id])
-        ]
+        values = {one.position: value for one in found if (value := given[one.id])}
+        selected = await self._find_selected_rows(values.keys())
+        added = []
+        for position, value in values.items():
+            source: AnswerSource = "comparison" if position in selected else "table"
+            added.append((position, partial(_with_added, value, source)))
         for start in range(0, len(added), ROWS_PER_WRITE):
             entries = await self._table.update_many(added[start : start + ROWS_PER_WRITE])
             await note_answers(self._store, self._grader, entries)
             await asyncio.gather(*map(grader.grade_row, entries))
+
+    async def _find_selected_rows(self, answered: Set[int]) -> set[int]:
+        """Return the rows of each experiment whose differing rows are answered too often."""
+        selected = set[int]()
+        name = self._table.name
+        for experiment in await read_experiments(self._client.logs, name, await self._table.head()):
+            reader = await PairReader.open(self._client, name, experiment, None)
+            differing = set[int]()
+            equal = set[int]()
+            async for pairs in reader.chunks():
+                for pair in pairs:
+                    (differing if pair.differs else equal).add(pair.old.entry.position)
+            p_value = excess_p_value(
+                (len(differing & answered), len(differing)), (len(equal & answered), len(equal))
+            )
+            if p_value < _SELECTION_RISK:
+                selected |= differing | equal
+        return selected
 
     async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
@@ -543,8 +570,8 @@ class Audit:
         return replace(report, errors=count_errors(shipped))
 
 
-def _with_added(value: bytes, _: Head, entry: Entry) -> Entry:
-    return with_added(entry, value)
+def _with_added(value: bytes, source: AnswerSource, _: Head, entry: Entry) -> Entry:
+    return with_added(entry, value, source)
 
 
 def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) -> bytes:

@@ -326,3 +326,33 @@ async def test_batches_need_common_rows_and_one_output_type() -> None:
     }.items():
         with pytest.raises(InvalidConfig, match=message):
             await batch.compare(name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("imported", "measuring"),
+    [
+        pytest.param(range(10), 0, id="differing rows"),
+        pytest.param([*range(10), 20, 30], 0, id="differing and other rows"),
+        pytest.param(range(0, 40, 2), 20, id="even sample"),
+        pytest.param(range(40), 40, id="all rows"),
+    ],
+)
+async def test_imported_answers_of_differing_rows_measure_no_training(
+    imported: Any, measuring: int
+) -> None:
+    desk = Desk(40)
+    await desk.run(old := desk.version("a", wrong=range(10)))
+    batch = desk.batch(new := desk.version("b"))
+    await batch.experiment(sample=40)
+    await Audit(old, "week").add_answers({number: team(number) for number in imported})
+    assert (await batch.report()).selected_answers == len(imported) - measuring
+
+    await batch.retry(stale=True)  # Afterwards, no row differs from the experiment.
+    await batch.run()
+    sample = await BatchSample.draw(new.client, "week")
+    outputs = await sample.class_outputs("sort")
+    assert sum(output.case.answer is not ... for output in outputs) == len(imported)
+    assert sum(output.case.is_representative for output in outputs) == measuring
+    cases = await Audit(new, "week").cases()
+    assert sum(case.is_representative for case in cases) == measuring
