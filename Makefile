@@ -21,6 +21,9 @@ TIER = $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := --ignore=tests/coordinator/notify $(addprefix tests/,breaker client coordinator engine guard protocol util values worker)
+SLOW_ray := $(addprefix tests/,ray hosts examples)
+SLOW_agents := $(addprefix tests/,agents browser operations simulator)
+SLOW_rest := $(addprefix --ignore=,$(SLOW_ray) $(SLOW_agents))
 COVERAGE_TESTS := $(addprefix tests/,protocol engine worker coordinator guard client breaker batch simulator operations agents)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
@@ -63,7 +66,7 @@ service: $(VENV)/.ready-for-service ## Start a web service with approvals, on a 
 
 # Each process imports the whole suite, and these tests rarely wait.
 test: JOBS = 2
-test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey and Ray
+test: $(VENV)/.ready-to-test ## Test the core, and each other feature once, on real Valkey and Ray
 	@$(TIER) -m "not slow" $(ARGS)
 
 lint: $(DEV) ## Check style, docstrings and formatting
@@ -71,8 +74,9 @@ lint: $(DEV) ## Check style, docstrings and formatting
 
 ##@ Further tests
 
-test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
-	@$(TIER) -m slow $(ARGS)
+test-slow: $(DEV) ## Run the slow tests, or a third of them (PART=ray, agents or rest)
+	@$(if $(PART),$(if $(SLOW_$(PART)),,$(error PART must be ray, agents or rest, got $(PART))))
+	@$(TIER) -m slow $(SLOW_$(PART)) $(ARGS)
 
 test-all: test test-slow test-newest-python test-newest-mcp test-agents test-dojo test-aibrix test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 

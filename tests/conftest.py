@@ -53,22 +53,20 @@ RAY_GROUPS = {
     "tests/examples/test_audit_documents.py": "own rays",
 }
 
-# All tests in these paths are slow, and `make test` does not import them. They import every agent
-# framework, read the whole package, or need packages or programs that `make test` does not install.
-SLOW_PATHS = (
-    "tests/agents",
-    "tests/architecture",
-    "tests/benchmarks",
-    "tests/browser",
-    "tests/cluster/deploy",
-    "tests/examples/test_addresses.py",
-    "tests/hosts",
-    "tests/operations",
-    "tests/ray/test_cheaper_batch.py",
-    "tests/ray/test_fleet.py",
-    "tests/ray/test_serve_secrets.py",
-    "tests/ray/test_unequal_cluster.py",
-    "tests/typing/test_type_checkers.py",
+# The subjects of `make test`. Elsewhere, it runs only the tests that are marked `smoke`.
+FAST_PATHS = (
+    "tests/batch/",
+    "tests/breaker/",
+    "tests/checkpoint/",
+    "tests/client/",
+    "tests/coordinator/",
+    "tests/engine/",
+    "tests/guard/",
+    "tests/protocol/",
+    "tests/util/",
+    "tests/values/",
+    "tests/verifier/",
+    "tests/worker/",
 )
 
 # These tests need environments of their own, so they run only if they are named. See the Makefile.
@@ -157,15 +155,22 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    ignored = SEPARATE_PATHS + (SLOW_PATHS if config.option.markexpr == "not slow" else ())
-    return any(collection_path == config.rootpath / path for path in ignored) or None
+    """Skip the separate paths. In the fast tier, also skip the files that have only slow tests."""
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    if path in SEPARATE_PATHS:
+        return True
+    is_fast_tier = config.option.markexpr == "not slow"
+    if is_fast_tier and collection_path.match("test_*.py") and not path.startswith(FAST_PATHS):
+        return "mark.smoke" not in collection_path.read_text() or None
+    return None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the tests that need Ray, S3 or development tools as slow, except for the sample."""
+    """Mark the tests of other subjects, and those that need Ray or S3, as slow."""
     marks = {mark.name for mark in item.iter_markers()}
+    is_fast = item.nodeid.startswith(FAST_PATHS) and "ray" not in marks
     needs_s3 = "s3_server" in getattr(item, "fixturenames", ())
-    if ("ray" in marks and "smoke" not in marks) or needs_s3 or item.nodeid.startswith(SLOW_PATHS):
+    if needs_s3 or not (is_fast or "smoke" in marks):
         item.add_marker(pytest.mark.slow)
 
 

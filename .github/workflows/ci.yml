@@ -23,7 +23,9 @@ jobs:
         target: # the targets of .ci/run
           - lint lint-lua types docs
           - test
-          - test-slow
+          - test-slow PART=ray
+          - test-slow PART=agents
+          - test-slow PART=rest
     env:
       RAY_worker_niceness: 5
     steps:

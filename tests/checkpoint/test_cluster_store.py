@@ -34,7 +34,7 @@ from tests.conformance.stores import (
     new_run_id,
 )
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 class TestClusterStore(StoreConformance):
@@ -83,7 +83,6 @@ def new_runs(count: int, size: int = 5) -> list[NewRun]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True], ids=["lost", "restarted"])
 @pytest.mark.parametrize("where", ["lose_before", "lose_after"])
 async def test_lost_actor_call_is_retried_and_applied_once(
@@ -141,7 +140,6 @@ async def test_append_with_lost_reply_is_applied_once() -> None:
             await peer.close()
 
 
-@pytest.mark.slow
 async def test_outage_leaves_outcome_of_each_append_unknown() -> None:
     with running(binaries()["bundled"]) as server:
         spec = StoreSpec.server(server.url, limits=Limits(store_wait_s=0.3))
@@ -195,7 +193,6 @@ async def test_draining_actor_keeps_serving_leases(store: ClusterStore, peer: Ac
     assert (await peer.call("stats"))["batches"] == 0
 
 
-@pytest.mark.slow
 async def test_killed_embedded_server_restarts_on_first_use(
     store: ClusterStore, peer: ActorPeer
 ) -> None:

@@ -340,6 +340,7 @@ async def test_parent_of_refused_child_waits_for_other_release(
     assert service.ran == ["write", "send"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_approval", [False, True])
 @pytest.mark.parametrize(("decision", "paid"), [("fail", []), ("continue", [200])])
 async def test_release_that_skips_an_answer_asks_before_it_acts(

@@ -74,6 +74,7 @@ def is_not_billing(output: str) -> bool:
     return output != "billing"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("text", "output", "model", "probability"),
     [

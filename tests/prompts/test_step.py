@@ -319,6 +319,7 @@ async def test_long_prompt_is_not_retried(server: ModelServer) -> None:
     assert (result.error_kind, len(server.requests)) == ("NonRetryableError", 1)
 
 
+@pytest.mark.smoke
 async def test_rate_limit_inside_a_response_uses_no_retry(server: ModelServer) -> None:
     busy = Reply(text="", fields={"error": {"code": "rate_limit_exceeded", "message": "Busy"}})
     result = await run(server, busy, Reply(verdict=BREMEN), max_retries=0)

@@ -25,6 +25,7 @@ REJECT = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("provider", PROVIDERS)
 async def test_pass_and_rejection_are_returned_unchanged(
     server: ModelServer, provider: str

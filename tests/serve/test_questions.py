@@ -119,6 +119,7 @@ async def test_answer_to_child_resumes_parent(
         assert await output(server, step) == "booked: book"
 
 
+@pytest.mark.smoke
 async def test_approval_of_child_resumes_parent() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [wait] = await waiting(server, "letters")

@@ -143,6 +143,7 @@ def test_gpu_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         asyncio.run(judge.start())
 
 
+@pytest.mark.smoke
 async def test_cancellation_aborts_the_request(path: Path) -> None:
     verifier, _ = served(path)
     await verifier.start()

@@ -56,6 +56,7 @@ def flaky(ctx: StepContext) -> str:
     return f"done {ctx.attempt}"
 
 
+@pytest.mark.smoke
 async def test_counters_match_run_outcomes(meter: Meter) -> None:
     verifier = MockVerifier({"flaky": [ErrorType.NONE, ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     coordinator = wrap(

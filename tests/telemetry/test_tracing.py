@@ -50,6 +50,7 @@ def say(name: str, **options: Any) -> Step:
     return Step(name, run, **options)
 
 
+@pytest.mark.smoke
 async def test_run_has_one_trace_with_nested_spans(spans: Spans) -> None:
     await wrap(Pipeline([say("a"), say("b")], "audit"), store="memory").run(Task("goal", id="r"))
     spans.check_one_trace()

@@ -80,6 +80,7 @@ async def test_check_replay_rejects_an_encrypted_coordinator() -> None:
         await check_replay(coordinator_for(shop([]), encryption_key=bytes(range(32))), TASK)
 
 
+@pytest.mark.smoke
 async def test_check_replay_covers_sync_steps_questions_and_child_runs() -> None:
     paid: list[int] = []
 

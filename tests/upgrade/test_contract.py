@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.upgrade import contract
+
+pytestmark = pytest.mark.smoke
 
 RELEASED = Path(__file__).with_name("v0_7")
 

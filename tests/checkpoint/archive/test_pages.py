@@ -55,7 +55,7 @@ from tests.checkpoint.archive.batches import (
 from tests.checkpoint.archive.runs import Crash, Open, before, listed
 from tests.checkpoint.servers import TestServer
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 # --- Reading and changing sealed rows ---
 
@@ -282,7 +282,6 @@ async def test_unreadable_page_is_an_error(
 # --- Crashes and races ---
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sealed_rows", [0, 2])
 @pytest.mark.parametrize("recovery", ["run", "erase"])
 async def test_crash_at_every_point(
@@ -486,7 +485,6 @@ async def test_rows_stay_while_s3_is_unavailable(
     assert not on_server(server)
 
 
-@pytest.mark.slow
 async def test_batch_waits_for_its_archive_before_the_store_is_full(
     start: Wrap, server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -516,7 +514,6 @@ async def test_batch_waits_for_its_archive_before_the_store_is_full(
 # --- Memory ---
 
 
-@pytest.mark.slow
 async def test_no_command_brings_the_batch_back(
     start: Wrap, server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -615,7 +612,6 @@ def sealed_keys(server: TestServer) -> list[bytes]:
         return [*client.keys("*:sealed"), *client.keys("*:catalog")]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forced")
 async def test_page_expires_after_its_batch(
     start: Wrap, open_store: Open, server: TestServer, tmp_path: Path
@@ -628,7 +624,6 @@ async def test_page_expires_after_its_batch(
     assert not on_server(server)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forced")
 async def test_page_of_a_deleted_batch_stays_for_a_fork(
     start: Wrap, open_store: Open, server: TestServer, tmp_path: Path

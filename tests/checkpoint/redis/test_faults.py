@@ -42,7 +42,7 @@ from tests.conformance.stores import (
 )
 from tests.ports import free_port
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 @pytest.fixture(params=list(binaries()))
@@ -102,7 +102,6 @@ def test_call_that_fails_while_the_loop_ends_logs_nothing(caplog: pytest.LogCapt
     assert not caplog.records
 
 
-@pytest.mark.slow
 async def test_cancelled_queue_read_leaves_no_unawaited_coroutine(
     server: TestServer, recwarn: pytest.WarningsRecorder
 ) -> None:
@@ -125,7 +124,6 @@ async def test_cancelled_queue_read_leaves_no_unawaited_coroutine(
 # --- Unknown outcomes ---
 
 
-@pytest.mark.slow
 async def test_writes_to_stalled_server_are_applied_once(
     server: TestServer,
 ) -> None:
@@ -169,7 +167,6 @@ async def test_waiting_for_store_is_logged_once(
     ]
 
 
-@pytest.mark.slow
 async def test_timed_out_append_can_be_resent_after_recovery(
     server: TestServer,
 ) -> None:
@@ -185,7 +182,6 @@ async def test_timed_out_append_can_be_resent_after_recovery(
     await store.close()
 
 
-@pytest.mark.slow
 async def test_acknowledged_writes_survive_server_kills(
     server: TestServer,
 ) -> None:
@@ -215,7 +211,6 @@ async def test_acknowledged_writes_survive_server_kills(
     await store.close()
 
 
-@pytest.mark.slow
 async def test_write_with_lost_reply_is_applied_once(
     server: TestServer,
 ) -> None:
@@ -252,7 +247,6 @@ async def test_write_with_lost_reply_is_applied_once(
 # --- Changes in the server's durability or state ---
 
 
-@pytest.mark.slow
 async def test_durability_is_checked_again_after_a_reconnect(server: TestServer) -> None:
     store = store_on(server, wait_s=0.5)
     writer = await create_run(store)
@@ -264,7 +258,6 @@ async def test_durability_is_checked_again_after_a_reconnect(server: TestServer)
     await store.close()
 
 
-@pytest.mark.slow
 async def test_full_server_blocks_writers_then_raises_store_full(server: TestServer) -> None:
     store = store_on(server, wait_s=0.5)
     writer = await create_run(store)
@@ -344,7 +337,6 @@ async def wait_until_synced(replica: TestServer) -> None:
                 await asyncio.sleep(0.02)
 
 
-@pytest.mark.slow
 async def test_replicated_write_is_on_replica_when_acknowledged(
     pair: tuple[TestServer, TestServer],
 ) -> None:
@@ -367,7 +359,6 @@ async def test_replicated_write_is_on_replica_when_acknowledged(
     await store.close()
 
 
-@pytest.mark.slow
 async def test_records_missing_on_promoted_replica_are_detected(
     pair: tuple[TestServer, TestServer],
 ) -> None:
@@ -447,7 +438,6 @@ async def test_killed_embedded_server_is_restarted(tmp_path: Path) -> None:
     assert server.pid is None
 
 
-@pytest.mark.slow
 def test_reset_idle_connections_reconnect_on_uvloop() -> None:
     """Check uvloop, which raises RuntimeError on a write to a reset connection."""
 

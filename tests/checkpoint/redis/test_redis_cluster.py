@@ -20,7 +20,7 @@ from tests.checkpoint.servers import TestServer, binaries, running, running_clus
 from tests.conformance.stores import LogWriter, create_run, new_run_id
 from tests.ports import free_port
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +81,6 @@ async def one_run_per_primary(
     return found
 
 
-@pytest.mark.slow
 async def test_runs_of_stalled_primary_stay_in_index(
     primaries: list[TestServer],
 ) -> None:
@@ -123,7 +122,6 @@ async def test_index_entry_is_as_durable_as_its_run(
     await store.close()
 
 
-@pytest.mark.slow
 async def test_store_fully_recovers_after_primary_outage(
     primaries: list[TestServer], failures: Counter[StoreRetries]
 ) -> None:
@@ -148,7 +146,6 @@ async def test_store_fully_recovers_after_primary_outage(
     await store.close()
 
 
-@pytest.mark.slow
 async def test_healthy_primaries_accept_writes_during_outage(
     primaries: list[TestServer],
 ) -> None:
@@ -172,7 +169,6 @@ async def test_healthy_primaries_accept_writes_during_outage(
     await store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", ["write", "read"])
 async def test_calls_wait_out_outage_of_whole_cluster(
     primaries: list[TestServer], call: str, failures: Counter[StoreRetries]
@@ -213,7 +209,6 @@ async def test_durability_is_checked_on_every_primary(primaries: list[TestServer
     await store.close()
 
 
-@pytest.mark.slow
 async def test_dropping_connections_does_not_affect_other_calls(
     primaries: list[TestServer],
 ) -> None:

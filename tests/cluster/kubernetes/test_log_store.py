@@ -93,6 +93,7 @@ def _responds(url: str) -> bool:
         return False
 
 
+@pytest.mark.smoke
 async def test_pipeline_runs_with_default_durability(url: str) -> None:
     async with wrap(
         Pipeline([Step("a", lambda ctx: "done"), Step("b", lambda ctx: "x" * 100_000)]), store=url

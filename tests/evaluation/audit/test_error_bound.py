@@ -228,6 +228,7 @@ async def test_threshold_is_certified(vote: Vote | None) -> None:
     assert certified.compiled.plan.fingerprint != plain.compiled.plan.fingerprint
 
 
+@pytest.mark.smoke
 async def test_only_audit_labels_count() -> None:
     step = replace(STEP, needs_approval=True)
     async with audited(range(4), step, answer_column=None) as (coordinator, audit):

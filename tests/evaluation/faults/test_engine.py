@@ -146,6 +146,7 @@ async def test_faults_go_undetected_without_verifiers() -> None:
     assert '"amount": 11' in find.verified.detail
 
 
+@pytest.mark.smoke
 async def test_verifier_recovers_from_fault_and_guard_stops_run() -> None:
     report = await Shop(has_rule=True, checks_reply=True).evaluate(faults=[OUTPUT])
     assert by_step(report) == {

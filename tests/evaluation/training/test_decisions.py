@@ -42,6 +42,7 @@ async def edited_cases(runs: int) -> list[LabelledCase]:
         return await shop.client.labelled_cases(trust_verifiers=True)
 
 
+@pytest.mark.smoke
 def test_decisions_train_a_verifier(tmp_path: Path) -> None:
     write_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
     training = assign_groups(usable(read_outputs(file)))
