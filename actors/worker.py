@@ -175,7 +175,7 @@ class CoordinatorRecorder:
         return self._children()
 
     async def _request(self, method: str, key: bytes | int) -> bytes:
-        return await retry(
+        reply: bytes = await retry(
             lambda: self._peer().call(method, self._run_id, key),
             retry_on=PeerLost,
             delays_s=_RETRY_DELAYS_S,
@@ -186,6 +186,7 @@ class CoordinatorRecorder:
                 extra={"run_id": self._run_id},
             ),
         )
+        return reply
 
 
 _log = logging.getLogger("agentraft_ray")

@@ -27,7 +27,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._protocol.waits import identify_waits, list_reasons
-from agentraft_ray._util.display import cost_text, html_facts, html_table
+from agentraft_ray._util.display import cost_text, format_count, html_facts, html_table
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import AgentRaftError, ErrorType
@@ -325,7 +325,7 @@ class RunResult:
             (step.name, step.status, step.attempts, cost_text(step.cost), step.error)
             for step in first
         ]
-        title = f"{self.verified_count:,} of {self.steps_total:,} steps verified"
+        title = f"{self.verified_count:,} of {format_count(self.steps_total, 'step')} verified"
         tables = [
             html_facts(facts),
             html_table(("step", "status", "attempts", "cost", "error"), steps, title),

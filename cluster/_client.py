@@ -27,6 +27,7 @@ from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord, decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import Commits, RunResult, StepRun, complete, steps_of
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
@@ -357,7 +358,9 @@ class CoordinatorClient:
             candidate.is_submitted = candidate.is_attached = False
         if again:
             _log.warning(
-                "Resubmitting runs after losing their coordinator: %s (%d runs)", error, len(again)
+                "Resubmitting %s after losing a coordinator: %s",
+                format_count(len(again), "run"),
+                error,
             )
             self._send(*again)
 

@@ -78,7 +78,8 @@ class RayPlatform:
 
     async def draining_nodes(self) -> Collection[str]:
         """Return the nodes that have received a spot notice, an eviction or another drain."""
-        return await _ray(ray_state.state.get_draining_nodes)
+        nodes: Collection[str] = await _ray(ray_state.state.get_draining_nodes)
+        return nodes
 
 
 async def _ray(call: Callable[[], T]) -> T:

@@ -60,14 +60,13 @@ from agentraft_ray._cli.output import (
     SUSPENDED,
     Printer,
     ago,
-    count,
     file_errors,
     only_results_on_stdout,
 )
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._protocol.records import OnReject, abbreviate
-from agentraft_ray._util.display import cost_text
+from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch import (
@@ -976,7 +975,7 @@ def export(
         printer.note(f"The batch has not finished: {progress_text(status)}")
     for note in leftovers(status):
         printer.note(note)
-    printer.result({"rows": written}, f"Exported {count(written, 'row')}.")
+    printer.result({"rows": written}, f"Exported {format_count(written, 'row')}.")
     return OK
 
 

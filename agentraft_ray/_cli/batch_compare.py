@@ -26,6 +26,7 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch import AsyncBatch, BatchComparison
 from agentraft_ray.batch._quality.comparison import check_table_path
@@ -82,7 +83,8 @@ def _loss_text(comparison: BatchComparison, points: float) -> str:
             return f"{loss} excluded, but the verdict is optimistic. Confirm it on new rows."
         return f"{loss} excluded."
     if comparison.unlabelled:
-        return f"{loss} not excluded while {comparison.unlabelled:,} drawn rows need a label."
+        rows = format_count(comparison.unlabelled, "drawn row needs", "drawn rows need")
+        return f"{loss} not excluded while {rows} a label."
     changes = -(comparison.right_change.value or 0), comparison.wrong_change.value or 0
     is_labelled = comparison.labels == comparison.differing and not comparison.unfinished
     if is_labelled and 100 * max(changes) < points:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 import click
 
 from agentraft_ray._cli.options import by_option, json_option, store_options, with_client
-from agentraft_ray._cli.output import Printer, count
+from agentraft_ray._cli.output import Printer
 from agentraft_ray._cli.row_options import filter_options
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch import AsyncBatch, RowFilter
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def cancel_rows(
     if is_all == any(value is not None for value in filters.values()):
         raise click.UsageError("Pass either --all or filters such as --status.")
     rows = with_client(deployment, lambda client: AsyncBatch(client, name).cancel(by=by, **filters))
-    printer.result({"rows": rows}, f"Cancelled {count(rows, 'row')}.")
+    printer.result({"rows": rows}, f"Cancelled {format_count(rows, 'row')}.")
 
 
 @click.command()

@@ -21,6 +21,7 @@ from agentraft_ray import __version__
 from agentraft_ray._cli.options import impatient
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._settings import ClusterSettings, create_store
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.extras import EXTRAS, describe_missing, install_command, missing_modules
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange
@@ -253,11 +254,12 @@ async def _runs(store: RedisCheckpointStore) -> list[Check]:
     if not orphaned:
         return [Check(what="runs", state="ok", found=text)]
     fix = "resume them with `agentraft resume RUN` or `agentraft serve`"
+    runs = format_count(orphaned, "running run has", "running runs have")
     return [
         Check(
             what="runs",
             state="warning",
-            found=f"{text}; {orphaned} running runs have no owner",
+            found=f"{text}; {runs} no owner",
             fix=fix,
         )
     ]

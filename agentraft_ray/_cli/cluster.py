@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.options import json_option, store_options
-from agentraft_ray._cli.output import FAILED, OK, Printer, count
-from agentraft_ray._util.display import duration_text
+from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._util.display import duration_text, format_count
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.private_files import open_private, private_folder
@@ -295,7 +295,7 @@ def status(
     if printer.as_json:
         printer.document({"name": name, "actors": stats, "fleet": fleet})
         return
-    printer.line(f"cluster {name!r}: {count(len(actors), 'actor')}\nstore: {store}")
+    printer.line(f"cluster {name!r}: {format_count(len(actors), 'actor')}\nstore: {store}")
     printer.table(
         ("actor", "state", "uptime", "CPU time", "work"),
         [actor_row(actor, stats.get(actor)) for actor in actors],

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import click
 
 from agentraft_ray._cli.options import json_option, store_options, with_client
-from agentraft_ray._cli.output import Printer, count
+from agentraft_ray._cli.output import Printer
+from agentraft_ray._util.display import format_count
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -56,8 +57,9 @@ def erase(
 
 def _summary(report: EraseReport) -> list[str]:
     verb = "Would erase" if report.dry_run else "Erased"
+    runs = format_count(len(report.run_ids), "run")
     return [
-        f"{verb} {count(len(report.run_ids), 'run')} and {count(report.rows, 'single row')}:",
+        f"{verb} {runs} and {format_count(report.rows, 'single row')}:",
         *(f"  batch {name}" for name in report.batches),
         *(f"  evaluation {name}" for name in report.evaluations),
         *(f"  run {run_id}" for run_id in report.run_ids[:_MAX_LISTED]),

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from agentraft_ray._cli.options import open_client
-from agentraft_ray._cli.output import FAILED, OK, Printer, count
+from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray.client import AuditReport, Client, RunFilter
 from agentraft_ray.client._log_check import audit_file
@@ -60,14 +61,15 @@ def check_logs(
             printer.note(f"exported to {export}")
         bad = sum(not report.is_sound for report in reports)
         printer.line(
-            f"{count(len(reports), 'log')} checked, " + (f"{bad} NOT SOUND" if bad else "all sound")
+            f"{format_count(len(reports), 'log')} checked, "
+            + (f"{bad} NOT SOUND" if bad else "all sound")
         )
         for reason, number in Counter(unreadable.values()).items():
-            printer.line(f"{count(number, 'log')} NOT READABLE: {reason}")
+            printer.line(f"{format_count(number, 'log')} NOT READABLE: {reason}")
         if unlisted:
             printer.line(
-                f"{count(unlisted, 'archived run')} NOT FOUND. If the archive was moved, set "
-                "AGENTRAFT_ARCHIVE to its location."
+                f"{format_count(unlisted, 'archived run')} NOT FOUND. If the archive was moved, "
+                "set AGENTRAFT_ARCHIVE to its location."
             )
     return OK if is_sound else FAILED
 
@@ -110,18 +112,20 @@ async def _all_runs(client: Client) -> tuple[list[str], int]:
 def _print_report(printer: Printer, report: AuditReport) -> None:
     verdicts = ", ".join(f"{number} by {name}" for name, number in sorted(report.verdicts.items()))
     printer.line(
-        f"{'ok ' if report.is_sound else 'BAD'}  {report.run_id}  {report.records} records, head "
-        f"{report.head[:16]}"
+        f"{'ok ' if report.is_sound else 'BAD'}  {report.run_id}  "
+        f"{format_count(report.records, 'record')}, head {report.head[:16]}"
     )
     printer.line(
-        f"     {count(report.commits, 'commit')} ({verdicts or 'none'}), "
-        f"{count(report.rejections, 'rejection')}, {count(report.rollbacks, 'rollback')}, "
-        f"{count(report.approvals, 'approval')}, {count(report.outputs_checked, 'output')} checked"
+        f"     {format_count(report.commits, 'commit')} ({verdicts or 'none'}), "
+        f"{format_count(report.rejections, 'rejection')}, "
+        f"{format_count(report.rollbacks, 'rollback')}, "
+        f"{format_count(report.approvals, 'approval')}, "
+        f"{format_count(report.outputs_checked, 'output')} checked"
     )
     if report.guarded_effects or report.blocked:
         printer.line(
-            f"     {count(report.guarded_effects, 'guarded effect')} checked, "
-            f"{count(report.blocked, 'blocked call')}"
+            f"     {format_count(report.guarded_effects, 'guarded effect')} checked, "
+            f"{format_count(report.blocked, 'blocked call')}"
         )
     for problem in report.problems:
         printer.line(f"     {problem}")

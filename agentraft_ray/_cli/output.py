@@ -34,7 +34,6 @@ __all__ = [
     "ago",
     "as_json",
     "clean",
-    "count",
     "describe_action",
     "describe_block",
     "echo",
@@ -203,11 +202,6 @@ def ago(at: float) -> str:
         if seconds >= length:
             return f"{seconds / length:.0f}{unit}"
     return f"{seconds:.0f}s"
-
-
-def count(number: int, noun: str) -> str:
-    """Format a count with a singular or plural noun, such as "1 run" or "2 runs"."""
-    return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
 def item_id(wait: WaitView) -> str:

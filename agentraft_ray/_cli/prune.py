@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import click
 
 from agentraft_ray._cli.options import Duration, json_option, store_options, with_client
-from agentraft_ray._cli.output import Printer, count
+from agentraft_ray._cli.output import Printer
+from agentraft_ray._util.display import format_count
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -66,7 +67,9 @@ def prune(
             raise click.UsageError("--to-archive and --older-than do not apply to --adopt-archive.")
         files = with_client(deployment, lambda client: client.adopt_archive(dry_run=dry_run))
         verb = "would be adopted" if dry_run else "adopted"
-        printer.result({"files": files, "dry_run": dry_run}, f"{count(files, 'file')} {verb}")
+        printer.result(
+            {"files": files, "dry_run": dry_run}, f"{format_count(files, 'file')} {verb}"
+        )
         return
     if to_archive:
         if dry_run:
@@ -76,7 +79,7 @@ def prune(
         )
         printer.result(
             moved,
-            f"{count(moved.runs, 'run')} archived in {count(moved.files, 'file')}, "
+            f"{format_count(moved.runs, 'run')} archived in {format_count(moved.files, 'file')}, "
             f"{moved.file_bytes / 1e6:,.1f} MB",
         )
         return
@@ -85,15 +88,15 @@ def prune(
         deployment, lambda client: client.prune(older_than_s=age_s, dry_run=dry_run)
     )
     verb = "would be removed" if report.dry_run else "removed"
-    lines = [f"{count(report.runs, 'run')} {verb}, {report.freed_bytes / 1e6:,.1f} MB"]
+    lines = [f"{format_count(report.runs, 'run')} {verb}, {report.freed_bytes / 1e6:,.1f} MB"]
     lines += [
         f"An evaluation still holds their text: agentraft erase --evaluation {name}"
         for name in report.evaluations
     ]
     if report.kept:
         lines.append(
-            f"{count(report.kept, 'run')} kept for a batch, a parent or a fork. To free their "
-            "memory, run `agentraft prune --to-archive`. To remove them, finish the related runs, "
-            "or run `agentraft erase --batch NAME`."
+            f"{format_count(report.kept, 'run')} kept for a batch, a parent or a fork. To free "
+            "their memory, run `agentraft prune --to-archive`. To remove them, finish the related "
+            "runs, or run `agentraft erase --batch NAME`."
         )
     printer.result(report, "\n".join(lines))

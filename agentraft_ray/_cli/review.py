@@ -17,7 +17,6 @@ from agentraft_ray._cli.output import (
     Printer,
     as_json,
     clean,
-    count,
     describe_action,
     echo,
     file_errors,
@@ -38,6 +37,7 @@ from agentraft_ray._cli.transcript import highlight_ranges
 from agentraft_ray._protocol.records import WaitCause, abbreviate
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.batch import AsyncBatch
@@ -547,7 +547,7 @@ async def _decide_rows(
     table = BatchTable(client.logs, batch)
     decide = opened.reject if choice == "reject" else opened.accept
     number = await decide(step, by=by, note=note, cause=cause, ids=rows or None)
-    printer.result({"rows": number}, f"{choice.title()}ed {count(number, 'row')}.")
+    printer.result({"rows": number}, f"{choice.title()}ed {format_count(number, 'row')}.")
     return [table.run_id(entry) for entry in await find_decided_rows(client, table)]
 
 

@@ -39,7 +39,6 @@ from agentraft_ray._cli.output import (
     INTERRUPTED,
     Printer,
     clean,
-    count,
     describe_action,
     describe_block,
     echo,
@@ -51,6 +50,7 @@ from agentraft_ray._cli.show import event_line
 from agentraft_ray._engine.window import refusal_result
 from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._result import RunResult
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
@@ -385,7 +385,7 @@ def _report(
             for status in ("succeeded", "waiting")
         )
         printer.line(
-            f"{count(len(results), 'run')}, {succeeded} succeeded"
+            f"{format_count(len(results), 'run')}, {succeeded} succeeded"
             + (f", {waiting} waiting" if waiting else "")
         )
         rest = [result for result in results if not result.success]
@@ -439,7 +439,7 @@ def _print_result(printer: Printer, result: RunResult) -> None:
     verified = f"{result.verified_count}/{result.steps_total}"
     printer.note(
         f"{result.run_id} {result.status}: verified {verified}, "
-        f"{count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"
+        f"{format_count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"
     )
     name = result.run_id
     store = store_suffix()

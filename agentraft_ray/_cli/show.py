@@ -17,7 +17,6 @@ from agentraft_ray._cli.output import (
     ago,
     as_json,
     clean,
-    count,
     describe_action,
     describe_block,
     echo,
@@ -25,7 +24,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.transcript import highlight_ranges, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviate, describe_waits
-from agentraft_ray._util.display import price_text
+from agentraft_ray._util.display import format_count, price_text
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import STATUSES, listed_runs, parse_statuses
 
@@ -399,7 +398,9 @@ def _print_actions(printer: Printer, view: RunView) -> None:
     for effect in view.effects:
         printer.line(f"effect    {describe_action(effect, view.run_id)}")
     if view.effects_total > len(view.effects):
-        printer.line(f"          and {view.effects_total - len(view.effects):,} more effects")
+        printer.line(
+            f"          and {format_count(view.effects_total - len(view.effects), 'more effect')}"
+        )
     for call in view.blocked:
         printer.line(f"blocked   {describe_block(call, view.run_id)}")
     if view.blocked_total > len(view.blocked):
@@ -414,9 +415,9 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
     spent = f"{view.cost.tokens:,} tokens, {price_text(view.cost)}"
     used = (
-        f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'discarded output')}, "
-        f"{spent}, "
-        f"{view.cost.seconds:.1f} s of work"
+        f"{format_count(view.attempts, 'attempt')}, "
+        f"{format_count(view.rollbacks, 'discarded output')}, {spent}, {view.cost.seconds:.1f} s "
+        "of work"
     )
     printer.line(f"used      {used}")
     if view.budget:
@@ -592,11 +593,8 @@ def _entry_line(entry: EntryView) -> str:
     parts = filter(
         None, [location, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail]
     )
-    return (
-        (f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}")
-        .rstrip()
-        .replace("\n", "\n        | ")
-    )
+    line = f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}"
+    return line.rstrip().replace("\n", "\n        | ")
 
 
 def _time(at: float) -> str:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.output import Printer, as_json, clean, count, echo
-from agentraft_ray._util.display import price_text
+from agentraft_ray._cli.output import Printer, as_json, clean, echo
+from agentraft_ray._util.display import format_count, price_text
 from agentraft_ray.taxonomy import CostView
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def print_transcript(
     printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool
 ) -> None:
     """Print the calls and outcome of one attempt, shortening long values unless `full`."""
-    totals = ", ".join([count(transcript.total, "call"), *_usage(transcript.cost)])
+    totals = ", ".join([format_count(transcript.total, "call"), *_usage(transcript.cost)])
     printer.line(
         f"\n--- {transcript.step}, attempt {transcript.attempt}: "
         f"{transcript.status.replace('_', ' ')}, {totals}"
@@ -66,10 +66,8 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
     shown = text if full else "\n".join(text[:_MAX_CHARS].split("\n")[:_MAX_LINES])
     _print_lines(label, clean(shown), indent)
     if len(shown) < len(text):
-        printer.line(
-            f"{indent}{'':<{_LABEL_WIDTH}}({count(len(text) - len(shown), 'more character')}; use "
-            "--full)"
-        )
+        omitted = format_count(len(text) - len(shown), "more character")
+        printer.line(f"{indent}{'':<{_LABEL_WIDTH}}({omitted}; use --full)")
 
 
 def highlight_ranges(text: str, ranges: Sequence[tuple[int, int]]) -> str:
@@ -138,7 +136,7 @@ def _bar(span: tuple[float, float]) -> str:
 def _usage(cost: CostView) -> list[str]:
     if not cost.tokens and cost.usd == 0:
         return []
-    return [count(cost.tokens, "token"), price_text(cost)]
+    return [format_count(cost.tokens, "token"), price_text(cost)]
 
 
 def _heading(call: TranscriptCall, attempt: int) -> str:

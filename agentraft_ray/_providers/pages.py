@@ -19,6 +19,7 @@ from cachetools import LRUCache, cached
 from PIL import ExifTags, Image, ImageOps, ImagePalette, TiffImagePlugin
 from pypdfium2 import raw
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.decoders import open_image, open_pdf, page_count
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import PDF, Attachment
@@ -75,7 +76,9 @@ def page_numbers(file: File) -> range:
     """Return the numbers of a file's pages, counted from 1. Raises `InvalidFile`."""
     count = page_count(read_content(file.whole), file.media_type, repr(file))
     if file.pages and file.pages[-1] > count:
-        raise InvalidFile(f"{file!r} has only {count} pages. Split the document again.")
+        raise InvalidFile(
+            f"{file!r} has only {format_count(count, 'page')}. Split the document again."
+        )
     return file.pages or range(1, count + 1)
 
 

@@ -1,4 +1,4 @@
-"""Formatting of costs as text, and of tables as HTML for notebooks.
+"""Formatting of counts and costs as text, and of tables as HTML for notebooks.
 
 Every value is escaped, because it may come from a model or a customer.
 """
@@ -11,7 +11,15 @@ from collections.abc import Iterable, Sequence
 
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["cost_text", "duration_text", "html_facts", "html_table", "in_notebook", "price_text"]
+__all__ = [
+    "cost_text",
+    "duration_text",
+    "format_count",
+    "html_facts",
+    "html_table",
+    "in_notebook",
+    "price_text",
+]
 
 _MAX_CELL_CHARS = 500
 _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
@@ -21,6 +29,17 @@ def in_notebook() -> bool:
     """Return True in a Jupyter kernel."""
     ipython = sys.modules.get("IPython")
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+def format_count(number: int, singular: str, plural: str = "") -> str:
+    """Format a number and the words that agree with it. The default plural adds an "s".
+
+    >>> format_count(1_200, "row"), format_count(1, "row is", "rows are")
+    ('1,200 rows', '1 row is')
+    """
+    if number == 1:
+        return f"1 {singular}"
+    return f"{number:,} {plural or singular + 's'}"
 
 
 def price_text(cost: CostView) -> str:

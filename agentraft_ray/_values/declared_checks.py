@@ -69,7 +69,7 @@ def _constructor(kind: Any, valid: frozenset[str]) -> _Converter:
 
     def build(result: Any) -> Any:
         fields, extra, *given = ({"root": result}, None) if is_root else result
-        rest = [[], given[0], extra is not None, None] if given else []
+        rest: list[Any] = [[], given[0], extra is not None, None] if given else []
         unset = [name for name in node.get("fields", ()) if name not in fields]
         instance = builder_of(kind)(
             fields | extra if given and extra else fields, [unset] if unset else rest

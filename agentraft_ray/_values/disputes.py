@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
@@ -156,7 +157,9 @@ class _Answers:
 def _resolve_answer(name: str, answer: Any, offered: Sequence[Any], shape: Shape) -> Any:
     if isinstance(answer, Choice):
         if answer.index not in range(len(offered)):
-            raise InvalidConfig(f"{name} has {len(offered)} choices, got index {answer.index}.")
+            raise InvalidConfig(
+                f"{name} has {format_count(len(offered), 'choice')}, got index {answer.index}."
+            )
         return offered[answer.index]
     answer = decode_output(encode_output(answer))
     if isinstance(answer, str) and answer not in offered:

@@ -9,7 +9,13 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from agentraft_ray._util.display import cost_text, duration_text, html_table, in_notebook
+from agentraft_ray._util.display import (
+    cost_text,
+    duration_text,
+    format_count,
+    html_table,
+    in_notebook,
+)
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.terminal import ProgressLine, stderr_is_terminal
 from agentraft_ray.batch._results import BatchRow, BatchStatus
@@ -122,23 +128,29 @@ class _NotebookBar:
 def leftovers(status: BatchStatus) -> Iterator[str]:
     """Describe the rows that do not reflect the latest decisions, input and pipeline."""
     if status.decided and status.state != "running":
-        yield f"{status.decided:,} rows are decided. Run the batch again to apply the decisions."
+        rows = format_count(status.decided, "row is", "rows are")
+        yield f"{rows} decided. Run the batch again to apply the decisions."
     if status.input_changed:
-        yield (
-            f"{status.input_changed:,} rows have not run with their changed input. Select them "
-            "with changed=True (--changed)."
+        rows = format_count(
+            status.input_changed, "row has not run with its", "rows have not run with their"
         )
+        yield f"{rows} changed input. Select such rows with changed=True (--changed)."
     if status.stale:
+        rows = format_count(status.stale, "row belongs", "rows belong")
         yield (
-            f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
-            f"Run them again with retry(stale=True) (batch retry {status.name} --stale)."
+            f"{rows} to another version of the pipeline or its prompts. Run them again with "
+            f"retry(stale=True) (batch retry {status.name} --stale)."
         )
     if status.gone_failed:
         yield f"{status.gone_failed:,} failed or cancelled rows are no longer in the input."
     if status.erased:
-        yield f"{status.erased:,} rows were erased, and count as cancelled."
+        rows = format_count(
+            status.erased, "row was erased, and counts", "rows were erased, and count"
+        )
+        yield f"{rows} as cancelled."
     if status.outdated:
-        yield f"{status.outdated:,} rows keep an earlier result, which is marked as outdated."
+        rows = format_count(status.outdated, "row keeps", "rows keep")
+        yield f"{rows} an earlier result, which is marked as outdated."
 
 
 def batch_html(status: BatchStatus, causes: Mapping[str, int], rows: Sequence[BatchRow]) -> str:

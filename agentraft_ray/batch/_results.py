@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NotRequired, TypedDict
 
 from agentraft_ray._protocol.records import abbreviate
-from agentraft_ray._util.display import cost_text, duration_text, html_facts
+from agentraft_ray._util.display import cost_text, duration_text, format_count, html_facts
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray.checkpoint._batches.jobs import JobState
 from agentraft_ray.checkpoint._batches.statuses import (
@@ -87,8 +87,8 @@ class ProviderJob:
 
     def __str__(self) -> str:
         return (
-            f"{self.id or 'without an id'} of {self.model} is {self.state}: {self.rows:,} rows, "
-            f"submitted {duration_text(self.age_s)} ago"
+            f"{self.id or 'without an id'} of {self.model} is {self.state}: "
+            f"{format_count(self.rows, 'row')}, submitted {duration_text(self.age_s)} ago"
         )
 
 

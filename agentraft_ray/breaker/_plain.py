@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from enum import Enum
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray.errors import CircuitBreakerOpen, InvalidConfig
 
 __all__ = ["BreakerState", "CircuitBreaker"]
@@ -80,9 +81,9 @@ class CircuitBreaker:
             CircuitBreakerOpen: The breaker is open. `retry_after_s` is the remaining cooldown.
         """
         if self._opened_at is not None and (wait_s := self._remaining_s(self._opened_at)) > 0:
+            failures = format_count(self._failures, "consecutive failure")
             raise CircuitBreakerOpen(
-                f"the circuit breaker is open after {self._failures} consecutive failures. Try "
-                f"again in {wait_s:.1f} s.",
+                f"the circuit breaker is open after {failures}. Try again in {wait_s:.1f} s.",
                 scope="",
                 retry_after_s=wait_s,
             )

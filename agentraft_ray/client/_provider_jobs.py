@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from agentraft_ray._providers import ProviderConfig
 from agentraft_ray._providers.jobs import JobApi, JobClients
 from agentraft_ray._providers.registry import server_address
+from agentraft_ray._util.display import format_count
 from agentraft_ray.checkpoint._batches.jobs import StoredJob
 from agentraft_ray.checkpoint._batches.table import Head
 
@@ -53,7 +54,8 @@ def config_for(job: StoredJob, known: Sequence[ProviderConfig]) -> ProviderConfi
 
 def name_of(job: StoredJob) -> str:
     """Return the words by which a user can find a job at its provider."""
-    return f"job {job.id or f'with {job.size:,} requests'} of {job.provider}:{job.model}"
+    name = job.id or f"with {format_count(job.size, 'request')}"
+    return f"job {name} of {job.provider}:{job.model}"
 
 
 def copies_in_jobs(batch: str, head: Head) -> Iterator[str]:

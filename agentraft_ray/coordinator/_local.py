@@ -26,6 +26,7 @@ from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._result import RunResult, complete, error_result, result_with
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
@@ -133,8 +134,8 @@ class _Host:
                     await self.has_no_callers.wait()
         if left or self.callers:
             _log.warning(
-                "%d runs did not stop when their coordinator was closed. Closing the store anyway.",
-                left or self.callers,
+                "%s did not stop when the coordinator was closed. Closing the store anyway.",
+                format_count(left or self.callers, "run"),
             )
         await self.manager.owner.release()
         await self.hosted.children.close()

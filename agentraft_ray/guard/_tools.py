@@ -86,7 +86,10 @@ def function_of(tool: object) -> Callable[..., Any] | None:
         if name_of(tool) is None
         else (getattr(tool, attribute, None) for attribute in _FUNCTION_ATTRIBUTES)
     )
-    return next((function for function in (*inner, tool) if callable(function)), None)
+    for function in (*inner, tool):
+        if callable(function):
+            return function
+    return None
 
 
 def describe_tool(tool: object, name: str | None = None) -> ToolInfo:

@@ -18,6 +18,7 @@ from pydantic import BaseModel, Field, create_model
 
 from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._protocol.waits import find_wait
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import items_of
@@ -339,7 +340,7 @@ def preview(value: object) -> dict[str, str]:
     return (
         shown
         if len(shown) == len(fields)
-        else shown | {"...": f"{len(fields) - len(shown):,} more fields"}
+        else shown | {"...": f"{format_count(len(fields) - len(shown), 'more field')}"}
     )
 
 

@@ -194,7 +194,9 @@ def _page(
 
 def _difference_view(row: dict[str, Any]) -> DifferenceView:
     names = ("inputs", "old_output", "new_output", "right_answer")
-    previews = {name: None if row[name] is None else preview(row[name]) for name in names}
+    previews: dict[str, Any] = {
+        name: None if row[name] is None else preview(row[name]) for name in names
+    }
     return DifferenceView(**row | previews)
 
 

@@ -13,6 +13,7 @@ from fastapi import APIRouter, Depends, Path, Query
 
 from agentraft_ray._providers.attachments import unpack_file
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import encoded_files_in, files_in
@@ -164,7 +165,7 @@ def _sections(file: File) -> Iterator[tuple[str | File, range]]:
 def _page(file: File, index: int) -> DocumentPage:
     pages = [(part, at) for part, starts in _sections(file) for at in starts]
     if index >= len(pages):
-        raise InvalidFile(f"{file!r} has only {len(pages)} pages.")
+        raise InvalidFile(f"{file!r} has only {format_count(len(pages), 'page')}.")
     part, at = pages[index]
     if isinstance(part, str):
         return DocumentPage(len(pages), part[at : at + _PAGE_CHARS])

@@ -113,7 +113,7 @@ async def test_runs_are_submitted_again_when_the_channel_breaks(
     await until(lambda: len(peer.submitted) == 2, "the run is submitted again")
     peer.notify(Outcome("run", "succeeded"))
     assert (await run.ended).status == "succeeded"
-    assert "losing their coordinator: the connection is broken (1 runs)" in caplog.text
+    assert "1 run after losing a coordinator: the connection is broken" in caplog.text
     await client.close()
 
 

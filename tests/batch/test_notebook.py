@@ -34,7 +34,7 @@ def test_run_result_is_escaped_and_shortened() -> None:
     assert cells[:5] == ["run", "one", "status", "succeeded", "output"]
     assert cells[5].startswith(MARKUP)
     assert len(cells[5]) < 600
-    assert {"1 of 1 steps verified", "Effects: 1", MARKUP} <= set(cells)
+    assert {"1 of 1 step verified", "Effects: 1", MARKUP} <= set(cells)
 
 
 async def test_batch_shows_status_causes_and_first_rows() -> None:

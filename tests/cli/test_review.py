@@ -113,7 +113,7 @@ def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: li
     assert "job" not in sys.modules
     run_id = agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]
     assert "decision  recorded" in agentraft("show", run_id).out
-    assert "1 rows are decided" in agentraft("batch", "status", name).err
+    assert "1 row is decided" in agentraft("batch", "status", name).err
 
 
 def test_monitor_applies_its_last_decision_before_it_stops(

@@ -109,7 +109,7 @@ def test_two_adapters_share_a_server_and_match_peft(
         name: train(name, *LORA, f"--model={base}", f"{options} --lora_r {rank}")
         for name, rank in (("billing", 8), ("support", 4))
     }
-    assert "1 outputs are too long to train on: train.jsonl, line 4" in capsys.readouterr().out
+    assert "1 output is too long to train on: train.jsonl, line 4" in capsys.readouterr().out
     assert json.loads(Path("support/adapter_config.json").read_text())["r"] == 4
     assert expected["billing"] != pytest.approx(expected["support"], abs=0.01)
     untrained = VLLMVerifier(base, **SERVER)

@@ -42,7 +42,7 @@ def install_hooks() -> None:
                 f"The graph {self.get_name()!r} must be awaited in async code, got a blocking "
                 "call. Use `await graph.ainvoke(...)`."
             )
-        return run_blocking(start_graph(run, stream, self, *args, **options))
+        return run_blocking(start_graph(run, stream, self, *args, **options))  # type: ignore[no-any-return]
 
     async def events(run: GraphRun, /, *args: Any, **options: Any) -> AsyncIterator[Any]:
         async with contextlib.aclosing(await start_graph(run, astream, *args, **options)) as items:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from agentraft_ray._protocol.records import StepCommitted, TaskRecord
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._columns.schema import Record, with_locations
 from agentraft_ray.batch._reading.layout import Layout
@@ -148,10 +149,11 @@ class Included:
     def finish(self) -> None:
         """Warn about missing inputs, and raise InvalidConfig for a name that no run had."""
         if self._expired:
-            _log.warning("The inputs of %d rows have expired, and are left empty.", self._expired)
+            rows = format_count(self._expired, "row")
+            _log.warning("The inputs of %s have expired, and are left empty.", rows)
         if self._unstarted:
-            message = "The inputs of %d rows are left empty, because those rows have not started."
-            _log.warning(message, self._unstarted)
+            rows = format_count(self._unstarted, "row that has", "rows that have")
+            _log.warning("The inputs of %s not started are left empty.", rows)
         for kind, names in self._unseen.items():
             if names and self._has_read:
                 raise InvalidConfig(

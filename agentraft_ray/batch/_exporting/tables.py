@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._columns.arrow_views import rows_at
 from agentraft_ray.batch._columns.output_columns import columns_in_use
 from agentraft_ray.batch._columns.schema import ResultColumns, arrow
@@ -90,8 +91,8 @@ async def read_results(context: BatchContext, selection: Selection, view: TableV
             gone += len(chunk) - len(entries)
             advance(len(chunk))
     if gone:
-        message = "Batch %s: %d rows are left out, because its latest input lacks them."
-        _log.warning(message, context.name, gone)
+        message = "Batch %s: %s left out, because the latest input lacks such rows."
+        _log.warning(message, context.name, format_count(gone, "row is", "rows are"))
     included.finish()
     results.warn_about_names()
     return results

@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import PrepaidReply
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._rows.limits import pause, publish_budget
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.jobs import StoredJob
@@ -189,11 +190,17 @@ def _pay(transaction: Transaction, entry: Entry, reply: PrepaidReply) -> None:
 
 def _missing_replies(job: StoredJob, missing: int, invalid: int) -> str:
     answered = job.size - missing - invalid
-    sentences = [f"The job {job.id} has answered only {answered:,} of {job.size:,} requests."]
+    sentences = [
+        f"The job {job.id} has answered only {answered:,} of {format_count(job.size, 'request')}."
+    ]
     if missing:
-        sentences.append(f"Run the batch again to submit the {missing:,} missing requests.")
+        sentences.append(
+            f"Run the batch again to submit the {format_count(missing, 'missing request')}."
+        )
     if invalid:
-        sentences.append(f"The next run sends the {invalid:,} rejected requests live.")
+        sentences.append(
+            f"The next run sends the {format_count(invalid, 'rejected request')} live."
+        )
     if not answered:
         sentences.append(
             "If the model is unavailable in jobs, run the batch with provider_jobs=False "

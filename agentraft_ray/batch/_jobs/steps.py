@@ -14,6 +14,7 @@ from agentraft_ray._providers import PROVIDERS, ProviderConfig, base_url_in
 from agentraft_ray._providers.prompt_request import RequestMaker
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._providers.tiers import requested_tier
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchSettings, Head
@@ -181,7 +182,8 @@ def _fates_of_jobs(
             fate = "is cancelled. Its finished replies are used"
         yield f"The {name_of(job)} {fate}."
     if len(jobs) > _MAX_LISTED_JOBS:
-        yield f"{len(jobs) - _MAX_LISTED_JOBS:,} further jobs are open."
+        subject = format_count(len(jobs) - _MAX_LISTED_JOBS, "further job is", "further jobs are")
+        yield f"{subject} open."
 
 
 def _lines_about(step: JobStep) -> Iterator[str]:

@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._jobs.steps import job_sources
 from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE, has_missed_cache
@@ -72,7 +73,8 @@ class CostForecast:
     def __str__(self) -> str:
         if self.usd is None and self.tokens is None:
             return f"No forecast: {self.missing}"
-        lines = [f"Forecast for {self.rows:,} new rows, from {self.based_on:,} finished rows:"]
+        new = format_count(self.rows or 0, "new row")
+        lines = [f"Forecast for {new}, from {format_count(self.based_on, 'finished row')}:"]
         amounts = (
             ("Live", _dollars, self.usd, self.usd_interval),
             ("With provider jobs", _dollars, self.usd_with_jobs, self.usd_with_jobs_interval),
@@ -203,8 +205,8 @@ def _since_prices(rows: list[RowCost]) -> list[RowCost]:
 def _missing_price(unpriced: int, *, has_tokens: bool) -> str:
     if unpriced:
         return (
-            f"The price of {unpriced:,} finished rows is unknown. Set prices= (--price), and run "
-            "another sample."
+            f"The price of {format_count(unpriced, 'finished row')} is unknown. Set prices= "
+            "(--price), and run another sample."
         )
     if has_tokens:
         return "The models of the finished rows are free at their prices."

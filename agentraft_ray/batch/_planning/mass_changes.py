@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._planning.plan import Risk, describe_dropped_columns, reject
 from agentraft_ray.batch._reading.dropped_columns import (
@@ -201,7 +202,10 @@ class ChangeCounter:
         else:
             names = await self._find_differing_columns()
         event = "have changed or are replaced by new rows" if replaced else "have changed"
-        text = f"{count:,} of {finished:,} finished rows {event}, and would be paid for again. "
+        text = (
+            f"{count:,} of {format_count(finished, 'finished row')} {event}, and would be paid for "
+            "again. "
+        )
         if names:
             text += f"These columns differ: {', '.join(names[:_MAX_LISTED_COLUMNS])}. "
         if self._has_id_column:

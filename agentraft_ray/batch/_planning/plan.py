@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, get_args
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._planning.forecast import CostForecast
 from agentraft_ray.batch._planning.store_forecast import LARGE_BYTES, size_text
 from agentraft_ray.errors import InvalidConfig, PlanRejected
@@ -149,13 +150,15 @@ class BatchPlan:
                 f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again"
             )
         if self.new and self.unsampled:
-            counts += f"; a sample of {self.new - self.unsampled:,} new rows starts"
+            counts += f"; a sample of {format_count(self.new - self.unsampled, 'new row')} starts"
         if self.checked:
             counts += f"; {self.checked:,} only to check"
         if self.renamed:
             counts += f"; {self.renamed:,} renamed"
         names = ", ".join(self.skipped[:_MAX_LISTED])
-        return f"Plan: {counts}." + (names and f" Skipped {len(self.skipped):,} files: {names}")
+        return f"Plan: {counts}." + (
+            names and f" Skipped {format_count(len(self.skipped), 'file')}: {names}"
+        )
 
     def warnings(self) -> Iterator[str]:
         """Yield a description of the rows that need attention, without any of their data."""
@@ -164,15 +167,21 @@ class BatchPlan:
         if self.store_warning:
             yield self.store_warning
         if self.erased:
-            yield f"{self.erased:,} erased rows are skipped."
+            rows = format_count(self.erased, "erased row is", "erased rows are")
+            yield f"{rows} skipped."
         if self.dropped_columns:
             yield describe_dropped_columns(self.dropped_columns)
         if self.unchecked:
             yield describe_unchecked_rows(self.unchecked, self.unchecked_open)
         if self.expired:
+            rows = format_count(
+                self.expired,
+                "row runs again from the start, because its log has",
+                "rows run again from the start, because their logs have",
+            )
             yield (
-                f"{self.expired:,} rows run again from the start, because their logs have expired. "
-                "Such a row fails if it has effects, or if its input is not available."
+                f"{rows} expired. Such a row fails if it has effects, or if its input is not "
+                "available."
             )
         if self.ignored:
             yield (
@@ -180,51 +189,59 @@ class BatchPlan:
                 "ignores. To apply them, run the batch with its input."
             )
         if self.withdrawn:
-            yield (
-                f"{self.withdrawn:,} unfinished rows have left the input. They do not continue "
-                "unless they return."
-            )
+            rows = format_count(self.withdrawn, "unfinished row has", "unfinished rows have")
+            yield f"{rows} left the input. Such a row does not continue unless it returns."
         if self.gone_decided:
+            rows = format_count(
+                self.gone_decided,
+                "row with decisions of reviewers is",
+                "rows with decisions of reviewers are",
+            )
             yield (
-                f"{self.gone_decided:,} rows with decisions of reviewers are gone, and other rows "
-                "are new. The decisions do not apply to the new rows."
+                f"{rows} gone, and other rows are new. The decisions do not apply to the new rows."
             )
         if self.held:
+            rows = format_count(self.held, "row is held, and does", "rows are held, and do")
             yield (
-                f"{self.held:,} rows are held, and do not run until you retry them by id. They "
-                "have changed after an effect or a cancellation, are invalid, or are missing from "
-                "the input. Look at them first."
+                f"{rows} not run without a retry by id. Such a row has changed after an effect or "
+                "a cancellation, is invalid, or is missing from the input. Look at it first."
             )
         yield from self._warnings_about_retries()
 
     def _warnings_about_retries(self) -> Iterator[str]:
         if self.with_effects:
+            rows = format_count(
+                self.with_effects, "row that runs again has", "rows that run again have"
+            )
             yield (
-                f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
-                "their receipts. A row that changes or omits an effect asks a human, who can "
-                "answer that it is the same action. With allow='changed_effects' (--allow "
-                "changed_effects), a changed effect runs in addition to the earlier one."
+                f"{rows} effects. Equal calls receive their receipts. A row that changes or omits "
+                "an effect asks a human, who can answer that it is the same action. With "
+                "allow='changed_effects' (--allow changed_effects), a changed effect runs in "
+                "addition to the earlier one."
             )
         if self.decided:
+            rows = format_count(self.decided, "row that runs again has", "rows that run again have")
             yield (
-                f"{self.decided:,} rows that run again have decisions of reviewers. A new output "
-                "waits for review unless it agrees with an accepted value."
+                f"{rows} decisions of reviewers. A new output waits for review unless it agrees "
+                "with an accepted value."
             )
         if self.discarded_samples or self.discarded_decisions:
             yield (
-                f"The samples of {self.discarded_samples:,} rows and the decisions of "
-                f"{self.discarded_decisions:,} rows are discarded. An error bound does not cover "
-                "these rows."
+                f"The samples of {format_count(self.discarded_samples, 'row')} and the decisions "
+                f"of {format_count(self.discarded_decisions, 'row')} are discarded. An error bound "
+                "does not cover these rows."
             )
         if self.uncovered:
+            rows = format_count(self.uncovered, "row runs", "rows run")
             yield (
-                f"{self.uncovered:,} rows run again under an error bound. It does not cover the "
-                "rows whose outputs are drawn again, which are marked as accepted='redrawn'."
+                f"{rows} again under an error bound. It does not cover the rows whose outputs are "
+                "drawn again, which are marked as accepted='redrawn'."
             )
         if self.up_to_date:
+            rows = format_count(self.up_to_date, "selected row does", "selected rows do")
             yield (
-                f"{self.up_to_date:,} selected rows do not run again, because no change was found "
-                "since they succeeded. Fork them at a step, or raise its version."
+                f"{rows} not run again, because no change was found since the last success. Fork "
+                "the batch at a step, or raise its version."
             )
 
     def __str__(self) -> str:
@@ -243,7 +260,8 @@ class BatchPlan:
         if self.forecast is not None:
             yield str(self.forecast)
         if self.again and self.forecast is not None and self.forecast.based_on:
-            yield f"The forecast excludes the {self.again:,} rows that run again."
+            rows = format_count(self.again, "row that runs", "rows that run")
+            yield f"The forecast excludes the {rows} again."
         if self.store_bytes is not None and self.store_bytes >= LARGE_BYTES:
             yield f"Memory of the store: about {size_text(self.store_bytes)} more."
         if self.superseded_bytes:
@@ -267,7 +285,8 @@ def describe_dropped_columns(columns: Collection[str]) -> str:
 
 def describe_unchecked_rows(rows: int, open_rows: int | None = None) -> str:
     """Return the warning about rows whose checks have changed. `open_rows` may be unknown."""
-    sentences = [f"{rows:,} rows have not run with the current checks."]
+    subject = format_count(rows, "row has", "rows have")
+    sentences = [f"{subject} not run with the current checks."]
     if open_rows != 0:
         count = "Some" if open_rows is None else f"{open_rows:,}"
         sentences.append(f"{count} of them may still act on unchecked outputs.")

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -403,9 +404,14 @@ class Planner:
 
     def _archive_warnings(self) -> Iterator[str]:
         if self._unread.count:
+            rows = format_count(
+                self._unread.count,
+                "row stays as it is, because its page is",
+                "rows stay as they are, because their pages are",
+            )
             yield (
-                f"{self._unread.count:,} rows stay as they are, because their pages are missing "
-                f"from the archive. The first is at position {next(self._unread.positions())}."
+                f"{rows} missing from the archive. The first is at position "
+                f"{next(self._unread.positions())}."
             )
         if self._blank_run:
             yield (
@@ -705,20 +711,24 @@ class Planner:
         replaced = risks["added"] if self._allows("changed_input") else 0
         if 2 * (risks["lost"] - replaced) > risks["known"] and not self._allows("deleted_rows"):
             stops["partial_input"] = (
-                f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
-                "the input and its ids, pass allow='deleted_rows' (--allow deleted_rows) if those "
-                "rows were deleted"
+                f"The input lacks {risks['lost']:,} of the "
+                f"{format_count(risks['known'], 'known row')}. Check the input and its ids, pass "
+                "allow='deleted_rows' (--allow deleted_rows) if those rows were deleted"
             )
         if self._may_repeat_effects():
+            rows = format_count(
+                risks["lost_effects"],
+                "row that may have effects is",
+                "rows that may have effects are",
+            )
             stops["repeated_effects"] = (
-                f"{risks['lost_effects']:,} rows that may have effects are gone, and "
-                f"{risks['added']:,} new rows may be the same rows under other ids. Restore their "
-                "ids (without an id column, their content)"
+                f"{rows} gone, and {format_count(risks['added'], 'new row')} may be the same rows "
+                "under other ids. Restore their ids (without an id column, their content)"
             )
         elif risks["moved_effects"]:
             stops["repeated_effects"] = (
-                f"The documents of {risks['moved_effects']:,} rows with effects are now at other "
-                f"paths, but the renames are ambiguous. {_RENAME_ADVICE}"
+                f"The documents of {format_count(risks['moved_effects'], 'row')} with effects are "
+                f"now at other paths, but the renames are ambiguous. {_RENAME_ADVICE}"
             )
         if risks["lost_decisions"]:
             advice = (
@@ -727,14 +737,17 @@ class Planner:
                 else "Restore their content, because the batch has no id column"
             )
             stops["lost_decisions"] = (
-                f"{risks['lost_decisions']:,} rows with decisions of reviewers may have returned "
-                f"under other ids, without those decisions. The plan lists them. {advice}"
+                f"{format_count(risks['lost_decisions'], 'row')} with decisions of reviewers may "
+                "have returned under other ids, without those decisions. The plan lists them. "
+                f"{advice}"
             )
         if risks["edited"]:
             problem = f"is unreadable ({self._unreadable})" if self._unreadable else "has changed"
+            rows = format_count(
+                risks["edited"], "row would run with its", "rows would run with their"
+            )
             stops["stored_input"] = (
-                f"{risks['edited']:,} rows would run with their stored input, but {head.source!r} "
-                f"{problem}. Pass the current input"
+                f"{rows} stored input, but {head.source!r} {problem}. Pass the current input"
             )
         return {risk: text for risk, text in stops.items() if not self._allows(risk)}
 
@@ -813,10 +826,11 @@ class Planner:
             missing -= len(found)
             if not missing:
                 return
+        subject = format_count(missing, "row has", "rows have")
         raise InvalidConfig(
             f"The input of batch {self._table.name!r} must stay the same while it runs, but "
-            f"{missing:,} rows have changed or left since the plan. They have not started. Run "
-            "the batch again."
+            f"{subject} changed or left since the plan. Such rows have not started. Run the batch "
+            "again."
         )
 
 
@@ -931,11 +945,12 @@ def find_version_risks(head: Head, version: str, *, superseded: int = 0) -> dict
     if stale <= 0 or has_same_work(head.mixed_version, version):
         return {}
     has_jobs = any(job.is_open for job in head.jobs.values())
+    rows = format_count(stale, "row belongs", "rows belong")
     return {
         "mixed_versions": (
-            f"{stale:,} rows belong to another version of the pipeline or its prompts. "
-            f"{_OPEN_JOBS if has_jobs else ''}Run them again with retry(stale=True) "
-            "(batch retry --stale)"
+            f"{rows} to another version of the pipeline or its prompts. "
+            f"{_OPEN_JOBS if has_jobs else ''}Run them again with retry(stale=True) (batch retry "
+            "--stale)"
         )
     }
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.forking import copy_finished_run
 from agentraft_ray._protocol.plan import UNNAMED
 from agentraft_ray._protocol.records import OwnerClaimed, Record
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.shapes import Shape
@@ -180,8 +181,8 @@ class Collector:
         # An interrupted command such as `--since 7d` has another period when it is repeated.
         if head.is_finished and not is_same:
             raise InvalidConfig(
-                f"The name of a collection must be unused, got {name!r}, which has {head.size:,} "
-                f"runs {stored.describe_period()}. Use another name."
+                f"The name of a collection must be unused, got {name!r}, which has "
+                f"{format_count(head.size, 'run')} {stored.describe_period()}. Use another name."
             )
         message = "Batch %s already exists, and keeps its sample of the runs %s."
         _log.warning(message, name, stored.describe_period())
@@ -206,9 +207,10 @@ class Collector:
                 drawn = heapq.nsmallest(self.sample, {*drawn, *keyed})
                 advance(len(run_ids))
         if unlisted := await store.count_unlisted(with_pages=False):
+            runs = format_count(unlisted, "run is", "runs are")
             raise StoreError(
-                f"A random sample needs all runs, but {unlisted:,} runs are in archive files that "
-                "this process cannot find. Restore them, or pass the archive that has them."
+                f"A random sample needs all runs, but {runs} in archive files that this process "
+                "cannot find. Restore them, or pass the archive that has them."
             )
         if not drawn:
             raise InvalidConfig(

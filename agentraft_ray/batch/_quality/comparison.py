@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from agentraft_ray._util.display import html_table
+from agentraft_ray._util.display import format_count, html_table
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import Estimate
 from agentraft_ray._util.terminal import table_text
@@ -108,6 +108,9 @@ class StoredDifference(msgspec.Struct, frozen=True, array_like=True):
 
 def _decode_optional(data: bytes | None) -> Any:
     return None if data is None else decode_output(data)
+
+
+_UNKNOWN_ROWS = "row may be a gain or a loss, and widens", "rows may be gains or losses, and widen"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -284,7 +287,8 @@ class BatchComparison:
         """Yield the sentences of the verdict, without the table of the two sides."""
         optimistic = " (optimistic)" if self.optimism else ""
         yield f"Verdict: {self.verdict}{optimistic}."
-        yield f"{self.differing:,} of {self.rows:,} rows differ{self._fields_text()}."
+        rows = format_count(self.rows, "row differs", "rows differ")
+        yield f"{self.differing:,} of {rows}{self._fields_text()}."
         if self.repaired or self.broken:
             yield f"Known so far: {len(self.repaired):,} repaired, {len(self.broken):,} broken."
         if self.basis is not None and self.labels:
@@ -307,26 +311,28 @@ class BatchComparison:
         if self.ships_fewer:
             yield "The new version ships significantly fewer rows, so it cannot be better."
         if self.unlabelled:
-            yield f"{self.unlabelled:,} drawn rows need a label before there can be a verdict."
+            rows = format_count(self.unlabelled, "drawn row needs", "drawn rows need")
+            yield f"{rows} a label before there can be a verdict."
         if self.draws > 1:
             yield f"This is draw {self.draws}. Each draw adds to the risk of a false verdict."
         if self.optimism:
             yield f"The verdict is optimistic, because {self.optimism}."
         if self.unfinished:
-            yield f"{self.unfinished:,} rows have not ended. {self.pause}".rstrip()
+            rows = format_count(self.unfinished, "row has", "rows have")
+            yield f"{rows} not ended. {self.pause}".rstrip()
         for reason, count in self.skipped.items():
-            yield f"Skipped {count:,} rows {reason}."
+            yield f"Skipped the rows {reason}: {count:,}."
         if self.rerun:
+            rows = format_count(self.rerun, *_UNKNOWN_ROWS)
             yield (
-                f"{self.rerun:,} rows may be gains or losses, and widen the intervals, because a "
-                "batch has run only some rows again. For a fair comparison, run both versions on "
-                "the input under new names."
+                f"{rows} the intervals, because a batch has run only some rows again. For a fair "
+                "comparison, run both versions on the input under new names."
             )
         if self.unknown > self.rerun:
+            rows = format_count(self.unknown - self.rerun, *_UNKNOWN_ROWS)
             yield (
-                f"{self.unknown - self.rerun:,} rows may be gains or losses, and widen the "
-                "intervals. They were skipped, had not finished when they were collected, or have "
-                "run after the audit was drawn."
+                f"{rows} the intervals. Such rows were skipped, had not finished when they were "
+                "collected, or have run after the audit was drawn."
             )
         for side in (self.old, self.new):
             if len(side.versions) > 1:
@@ -337,9 +343,10 @@ class BatchComparison:
         if self.has_missed_cache:
             yield MISSED_CACHE
         if self.edited:
+            rows = format_count(self.edited, "row is", "rows are")
             yield (
-                f"{self.edited:,} rows are compared at an earlier step, whose output a reviewer "
-                "has changed. Errors of their later steps count only if they are known."
+                f"{rows} compared at an earlier step, whose output a reviewer has changed. Errors "
+                "of later steps count only if they are known."
             )
         if self.reused_tools:
             yield (
@@ -348,8 +355,8 @@ class BatchComparison:
             )
         if self.live_rows:
             yield (
-                f"In {self.live_rows:,} rows, a tool or a guard's rule ran live. It may have seen "
-                "changes since the batch ran, such as the batch's own effects."
+                f"In {format_count(self.live_rows, 'row')}, a tool or a guard's rule ran live. It "
+                "may have seen changes since the batch ran, such as the batch's own effects."
             )
 
     def _sides(self) -> list[tuple[str, ...]]:

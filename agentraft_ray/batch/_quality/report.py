@@ -9,7 +9,7 @@ from typing import Any
 
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN, REDRAWN, ROLLBACK, STOPPED
 from agentraft_ray._protocol.records import Answers, StageUse
-from agentraft_ray._util.display import cost_text
+from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry, RowGrades
@@ -187,7 +187,8 @@ class BatchReport:
             if after.unmeasured:
                 yield "  An answer is unmeasured unless it is a whole output or its only field."
             if self.selected_answers:
-                yield f"  {self.selected_answers:,} answers are from reviews or comparisons, so"
+                answers = format_count(self.selected_answers, "answer is", "answers are")
+                yield f"  {answers} from reviews or comparisons, so"
                 yield "  these counts are no error rate. An audit measures that."
             if before.unmeasured > after.unmeasured:
                 span = f"{before.wrong:,} to {before.wrong + before.unmeasured:,}"
@@ -207,11 +208,13 @@ def _stage_report(use: StageUse) -> StageReport:
 
 
 def _stage_text(stage: StageReport) -> str:
-    parts = [f"answered {stage.answered:,} of {stage.rows:,} rows"]
+    parts = [f"answered {stage.answered:,} of {format_count(stage.rows, 'row')}"]
     if stage.abstained:
         parts.append(f"abstained on {stage.abstained:,}")
     if stage.spot_checks:
-        parts.append(f"differed in {stage.differing:,} of {stage.spot_checks:,} spot checks")
+        parts.append(
+            f"differed in {stage.differing:,} of {format_count(stage.spot_checks, 'spot check')}"
+        )
     return f"{', '.join(parts)}; cost: {cost_text(stage.cost)}"
 
 

@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal, NamedTuple
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.numbered_lines import MAX_LINE_CHARS
 from agentraft_ray._util.object_stores import remote_url
@@ -610,8 +611,8 @@ def _csv_records(file: InputFile, reads: _Reads, *, is_quoted: bool) -> Iterator
             yield dict(zip(header, cells, strict=True))
         elif cells:
             yield Unreadable(
-                f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of "
-                f"{len(header)}.",
+                f"{_place(first, reader.line_num, file.name)} has "
+                f"{format_count(len(cells), 'field')} instead of {len(header)}.",
                 repr(cells),
             )
 

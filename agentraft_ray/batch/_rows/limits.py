@@ -19,6 +19,7 @@ from agentraft_ray._engine.budgets.account import Account, batch_account, larger
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._results import PauseKind
 from agentraft_ray.batch._rows.pass_rate_watch import note_repair, watch_pass_rate
 from agentraft_ray.breaker._start_order import WINDOW, Mark
@@ -192,8 +193,8 @@ def record_end_and_check_limits(
         pause(
             head,
             "blocked",
-            f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch "
-            "again.",
+            f"{format_count(head.blocked, 'consecutive row')} cannot continue. Fix the cause and "
+            "run the batch again.",
             new.reason,
         )
     elif head.settings.budget_usd is not None and charged.unpriced:
@@ -298,7 +299,8 @@ def finish_canary_or_pause(head: Head) -> None:
         pause(
             head,
             "canary",
-            f"{failed} of the {size} rows of the canary did not pass. {_advice(head)}",
+            f"{failed} of the {format_count(size, 'row')} of the canary did not pass. "
+            f"{_advice(head)}",
             head.last_failure,
         )
     else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from msgspec import msgpack
 
@@ -72,7 +73,9 @@ class PipelineVersion:
         """Return the steps that differ in a row's version, or all steps if that is unknown."""
         fields = [f"v{part}" for part in ids.split("+") if part != self.id]
         found = (await table.read(fields))[1] if fields else {}
-        others = [msgpack.decode(found[field]) if field in found else {} for field in fields]
+        others: list[dict[str, Any]] = [
+            msgpack.decode(found[field]) if field in found else {} for field in fields
+        ]
         return {
             name
             for steps in others

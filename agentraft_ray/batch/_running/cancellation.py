@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from agentraft_ray._providers import ProviderConfig
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._context import BatchContext
@@ -55,9 +56,9 @@ async def cancel_rows(context: BatchContext, table: BatchTable, filters: RowFilt
             await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
     elif not head.is_read and may_select_unread(filters, head.size):
         raise InvalidConfig(
-            f"Batch {context.name!r} has read only {head.size:,} rows, and the filter may "
-            "select later ones, so no row was changed. Run the batch without those rows "
-            "in its input, cancel known rows by id, or cancel the whole batch."
+            f"Batch {context.name!r} has read only {format_count(head.size, 'row')}, and the "
+            "filter may select later ones, so no row was changed. Run the batch without those "
+            "rows in its input, cancel known rows by id, or cancel the whole batch."
         )
     among: list[RowStatus] = ["pending", "running", "waiting", "cancelled"]
     selection = await build_selection(context, table, filters, among, requires_ids=True)

@@ -13,6 +13,7 @@ from dataclasses import replace as replace_field
 from msgspec.structs import replace
 
 from agentraft_ray._engine.decided_values import may_continue
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._display import leftovers
 from agentraft_ray.batch._exporting.export import input_urls
@@ -337,10 +338,10 @@ async def _warn_about_other_code(table: BatchTable, version: PipelineVersion) ->
         )
     if count:
         _log.warning(
-            "Batch %s: %d rows keep results of other code, because only a new version makes a row "
+            "Batch %s: %s results of other code, because only a new version makes a row "
             "stale. To run them again, set a new version= on the edited step.",
             table.name,
-            count,
+            format_count(count, "row keeps", "rows keep"),
         )
 
 

@@ -146,7 +146,7 @@ class _ResolvingSSLConnection(_ResolvingConnection, redis.asyncio.SSLConnection)
 # --- Sentinel and Redis Cluster ---
 
 
-class _AsyncSentinelPool(
+class _AsyncSentinelPool(  # type: ignore[misc]  # The bases annotate `release` differently.
     redis.asyncio.sentinel.SentinelConnectionPool, redis.asyncio.BlockingConnectionPool
 ):
     """An asyncio Sentinel pool that waits when full and closes its sentinel connections."""

@@ -33,6 +33,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as ConnectionLost
 from redis.exceptions import TimeoutError as TimedOut
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray.checkpoint.redis._durability import Barrier, promotable_replicas
 from agentraft_ray.errors import DurabilityUnverified
 
@@ -220,9 +221,10 @@ class ServerConnections:
         if not barrier.is_confirmed_by(waits[-1]) and not all(
             isinstance(reply, Exception) for reply in replies
         ):
+            replicas = format_count(barrier.replicas, "replica is", "replicas are")
             raise NotDurableYet(
                 f"The write was not confirmed as durable in time: {barrier.command} returned "
-                f"{waits[-1]}, and {barrier.replicas} replicas are required"
+                f"{waits[-1]}, and {replicas} required"
             )
         return replies
 

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import redis
 import redis.asyncio
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray.checkpoint.redis._client import AsyncClient
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 
@@ -254,7 +255,8 @@ async def _check_replicas(server: _Server, required: Durability) -> Barrier:
     role = _text(replication.get("role", "unknown"))
     replicas = replication.get("connected_slaves")
     if role == "slave" or (replicas is not None and replicas < required.replicas):
-        found = "a replica" if role == "slave" else f"{replicas} connected replicas"
+        connected = format_count(replicas or 0, "connected replica")
+        found = "a replica" if role == "slave" else connected
         raise DurabilityUnverified(
             f"durability={str(required)!r} requires a primary with enough replicas, but found "
             f"{found}. Connect more replicas, or require fewer.",

@@ -16,6 +16,7 @@ import msgspec
 
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import digest, is_experiment, is_experiment_run
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray._worker.child_runs import family_of
@@ -106,7 +107,7 @@ class Snapshot(msgspec.Struct):
             for (group, need), new in sorted(Counter(roots[root] for root in changed).items())
         ]
         if len(lines) > _MAX_LINES:
-            lines[_MAX_LINES:] = [f"{len(lines) - _MAX_LINES:,} more changes."]
+            lines[_MAX_LINES:] = [f"{format_count(len(lines) - _MAX_LINES, 'more change')}."]
         if not lines:
             return ""
         if any(need == _REVIEW for _, need in totals):

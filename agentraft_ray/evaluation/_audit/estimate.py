@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.evaluation._audit.sample import Grades
@@ -34,7 +35,10 @@ class ErrorBreakdown:
     def caveats(self) -> Iterator[str]:
         """Yield a sentence if the tables are incomplete."""
         if self.omitted and (self.fields or self.classes):
-            yield f"Fields and classes omit {self.omitted:,} errors without a correct value."
+            yield (
+                f"Fields and classes omit {format_count(self.omitted, 'error')} without a correct "
+                "value."
+            )
 
     def lines(self) -> Iterator[str]:
         """Yield a table of the worst fields, and a table of the worst classes."""
@@ -107,23 +111,30 @@ class AuditEstimate:
     def summary(self) -> Iterator[str]:
         """Yield the sentences of the report, without its tables."""
         if self.labels:
-            labels = f"{self.labels:,} label" + ("s" if self.labels > 1 else "")
+            labels = format_count(self.labels, "label")
             yield f"{self.rate} of the results {'were' if self.is_outdated else 'are'} wrong."
             yield f"This 95 % interval is based on {labels} ({self.wrong:,} wrong)."
         else:
             yield "No estimate yet: no result has a label."
         if self.labels and (self.unlabelled or self.can_grow):
-            yield f"About {(3 if self.wrong else 1) * self.labels:,} more labels would halve it."
+            more = format_count((3 if self.wrong else 1) * self.labels, "more label")
+            yield f"About {more} would halve it."
         if self.collection:
             yield self.collection
         yield f"Rows left to label: {self.unlabelled:,} of {self.size:,}."
         if self.waiting:
-            yield f"{self.waiting:,} labels do not count until the rows before them are labelled."
+            labels = format_count(
+                self.waiting,
+                "label does not count until the rows before it",
+                "labels do not count until the rows before them",
+            )
+            yield f"{labels} are labelled."
         yield from self.errors.caveats()
         if self.uncompared:
+            answers = format_count(self.uncompared, "known answer was", "known answers were")
             yield (
-                f"{self.uncompared:,} known answers were not compared. They must be whole outputs, "
-                "and need the pipeline (--pipeline) and any earlier --compare function."
+                f"{answers} not compared. They must be whole outputs, and need the pipeline "
+                "(--pipeline) and any earlier --compare function."
             )
         if self.is_outdated:
             yield "Rows have changed since the sample was drawn. Draw it again to measure them."

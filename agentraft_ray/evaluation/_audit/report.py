@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.terminal import table_text
@@ -99,7 +100,7 @@ class BoundReport:
 
     def _findings(self) -> Iterator[str]:
         limit = f"{100 * self.max_error_rate:g}%"
-        more = f"About {self.more_labels} more labels would probably certify"
+        more = f"About {format_count(self.more_labels or 0, 'more label')} would probably certify"
         yield f"Try {self.tries} on this batch has a risk of {100 * self.risk:.2g}%."
         if self.bound is None:
             yield f"No policy can be certified for an error rate of {limit}."
@@ -121,7 +122,10 @@ class BoundReport:
         if self.errors:
             yield from self.errors.caveats()
         if missed := self.missed_classes.items():
-            texts = (f"{name!r} in {share.count} of {share.of} rows" for name, share in missed)
+            texts = (
+                f"{name!r} in {share.count} of {format_count(share.of, 'row')}"
+                for name, share in missed
+            )
             yield f"Warning: this policy misses {', '.join(texts)}."
 
     def plot(self, path: Path | str) -> None:

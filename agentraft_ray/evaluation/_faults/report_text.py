@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from difflib import SequenceMatcher
 
 from agentraft_ray._protocol.records import abbreviate
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.evaluation._faults.summary import (
@@ -53,9 +54,9 @@ def scope(evaluation: Evaluation) -> str:
         else "Only verifiers and guards were called."
     )
     return (
-        f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} "
-        "Intervals are 95 %, clustered by task. Injected faults find blind spots, and estimate no "
-        "error rate."
+        f"{format_count(len(evaluation.trials), 'fault')} in {format_count(tasks, 'task')}, seed "
+        f"{evaluation.seed}. {method} Intervals are 95 %, clustered by task. Injected faults find "
+        "blind spots, and estimate no error rate."
     )
 
 
@@ -81,8 +82,8 @@ def skipped_tasks(evaluation: Evaluation) -> str:
     if not (skipped := [run for run in evaluation.clean_runs if run.skipped]):
         return ""
     return (
-        f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as "
-        f"{skipped[0].task_id}: {skipped[0].skipped}"
+        f"{len(skipped):,} of {format_count(len(evaluation.clean_runs), 'task')} got no faults, "
+        f"such as {skipped[0].task_id}: {skipped[0].skipped}"
     )
 
 
@@ -210,9 +211,10 @@ def real_errors(evaluation: Evaluation, summary: EvaluationSummary) -> Iterator[
 def blame(summary: EvaluationSummary) -> str:
     """Describe how often blame found the step of a fault."""
     right, wrong, none = (summary.blame.get(name, 0) for name in ("right", "wrong", "none"))
+    faults = format_count(right + wrong + none, "fault that was", "faults that were")
     return (
-        f"Blame found the faulty step for {right:,} of {right + wrong + none:,} faults that were "
-        f"caught later or blamed. It named another step for {wrong:,}, and no step for {none:,}."
+        f"Blame found the faulty step for {right:,} of {faults} caught later or blamed. It named "
+        f"another step for {wrong:,}, and no step for {none:,}."
     )
 
 
@@ -228,10 +230,12 @@ def forecast(evaluation: Evaluation) -> str:
     """Describe the result of a dry run."""
     assert evaluation.forecast is not None
     size = evaluation.forecast
+    tasks = format_count(size.tasks, "task needs", "tasks need")
     return (
-        f"Dry run: {size.tasks:,} tasks need about {size.trials:,} trials and {size.model_calls:,} "
-        f"model calls, judging by {len(evaluation.clean_runs)} clean runs. Retries that change the "
-        "output can double the calls, and the calls of verifiers are not counted."
+        f"Dry run: {tasks} about {format_count(size.trials, 'trial')} and "
+        f"{format_count(size.model_calls, 'model call')}, judging by "
+        f"{format_count(len(evaluation.clean_runs), 'clean run')}. Retries that change the output "
+        "can double the calls, and the calls of verifiers are not counted."
     )
 
 
@@ -268,6 +272,11 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
     worse = abbreviate("; ".join(comparison.worse_places), 1_000)
+    trials = format_count(
+        comparison.unpaired,
+        "trial is excluded because it has",
+        "trials are excluded because they have",
+    )
     lines = [
         f"Verdict: {comparison.verdict}.",
         *(
@@ -277,17 +286,10 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
         ),
         *([f"Worse or no longer measured: {worse}."] if worse else []),
         (
-            f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} "
-            f"and {comparison.regressed:,} became {word}."
+            f"Of {format_count(comparison.pairs, 'paired fault')}, {comparison.fixed:,} are no "
+            f"longer {word} and {comparison.regressed:,} became {word}."
         )
-        + (
-            (
-                f" {comparison.unpaired:,} trials are excluded because they have no conclusive "
-                "counterpart."
-            )
-            if comparison.unpaired
-            else ""
-        ),
+        + (f" {trials} no conclusive counterpart." if comparison.unpaired else ""),
     ]
     if comparison.cost_change is not None:
         tokens, usd, seconds = _amounts(comparison.cost_change, "+", is_difference=True)
@@ -368,7 +370,8 @@ def _weak_places(summary: EvaluationSummary, word: str) -> Iterator[str]:
     if rows:
         yield table_text([["step", "place", word], *rows[:_MAX_MATRIX_ROWS]])
     if hidden := rows[_MAX_MATRIX_ROWS:]:
-        yield f"{len(hidden):,} more places are in the HTML and JSON reports."
+        places = format_count(len(hidden), "more place is", "more places are")
+        yield f"{places} in the HTML and JSON reports."
 
 
 def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:

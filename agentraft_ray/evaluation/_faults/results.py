@@ -9,6 +9,7 @@ from collections.abc import (
     Sequence,
 )
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.checkpoint._encryption import Cipher
@@ -91,16 +92,16 @@ class Results:
     def _warnings(self) -> Iterator[str]:
         experiment = self._experiment
         coverage = self._coverage
-        tasks = len(self._clean_runs)
+        tasks = format_count(len(self._clean_runs), "task")
         differing = Counter(run.is_correct for run in self._clean_runs if run.controls_differing)
         if differing[True]:
             yield (
-                f"{differing[True]} of {tasks} tasks fail or are wrong when they are repeated "
+                f"{differing[True]} of {tasks} failed or went wrong in a repetition "
                 "without a fault, so some stopped and silent trials have another cause."
             )
         if differing[None]:
             yield (
-                f"{differing[None]} of {tasks} tasks end differently when they are repeated "
+                f"{differing[None]} of {tasks} ended differently in a repetition "
                 "without a fault, so a difference from the clean run proves nothing. Pass a "
                 "scorer."
             )
@@ -112,10 +113,11 @@ class Results:
                 "a reviewer would notice count as silent."
             )
         if reads := self._stale_reads:
+            trials = format_count(reads.total(), "trial is", "trials are")
             yield (
-                f"{reads.total()} trials are inconclusive because of a read after a stubbed "
-                f"effect. {min(reads)} If no effect changes a tool's results, list it in "
-                "independent_reads= (--independent-read)."
+                f"{trials} inconclusive because of a read after a stubbed effect. {min(reads)} If "
+                "no effect changes a tool's results, list it in independent_reads= "
+                "(--independent-read)."
             )
         if tools := coverage.tools.difference(experiment.safety.allowed or ()):
             yield (

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._values.classes import are_classes
 from agentraft_ray.batch._quality.trained_rows import TrainedRows, find_self_hosted_models
@@ -101,7 +102,7 @@ async def _verdicts(verifier: Verifier, cases: Sequence[LabelledCase]) -> list[V
     verdicts = await verify_cases(verifier, cases)
     if faults := [verdict for verdict in verdicts if verdict.kind is VerdictKind.FAULT]:
         raise VerifierUnavailable(
-            f"{verifier.name} gave no verdict on {len(faults):,} of {len(cases):,} outputs: "
-            f"{faults[0].reasoning}"
+            f"{verifier.name} gave no verdict on {len(faults):,} of "
+            f"{format_count(len(cases), 'output')}: {faults[0].reasoning}"
         )
     return verdicts

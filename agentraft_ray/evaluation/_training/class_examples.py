@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from agentraft_ray._serving.encoders.classifier import ClassInputs
+from agentraft_ray._util.display import format_count
 from agentraft_ray._values.classes import ClassNames, class_of
 from agentraft_ray._values.comparison import content_digest
 from agentraft_ray._values.content import fields_of, files_in, leaves
@@ -195,17 +196,28 @@ def _examples(
             )
         )
     if skipped := len(outputs) - len(examples):
-        print(f"Skipped {skipped:,} outputs that lack a class or an input, or are from a stage.")
+        subject = format_count(
+            skipped,
+            "output that lacks a class or an input, or is",
+            "outputs that lack a class or an input, or are",
+        )
+        print(f"Skipped {subject} from a stage.")
     if unmatched:
         place = f", alone or in the field {field!r} of a record" if field else ""
+        answers = format_count(len(unmatched), "answer names", "answers name")
         print(
-            f"Warning: {len(unmatched):,} answers name no class, such as {unmatched[0]}. Write a "
-            f"class as in the outputs, such as {examples[0].output}{place}."
+            f"Warning: {answers} no class, such as {unmatched[0]}. Write a class as in the "
+            f"outputs, such as {examples[0].output}{place}."
         )
     if uncertain:
+        records = format_count(
+            uncertain,
+            "wrong record neither trains nor tests",
+            "wrong records neither train nor test",
+        )
         print(
-            f"Warning: {uncertain:,} wrong records neither train nor test, because their error may "
-            f"be outside {field!r}. Enter their correct values."
+            f"Warning: {records}, because the error may be outside {field!r}. Enter the correct "
+            "values."
         )
     return examples
 
@@ -251,7 +263,8 @@ def _check(data: ClassData) -> None:
     confirmed = len({example.key for example in training if example.correct})
     print(
         f"Training data: {rows:,} rows of {len(classes):,} classes, read from "
-        f"{', '.join(data.inputs.names)}. The correct class is known for {confirmed:,} rows."
+        f"{', '.join(data.inputs.names)}. The correct class is known for "
+        f"{format_count(confirmed, 'row')}."
     )
     if rows < _ADVISED_ROWS_PER_CLASS * len(classes):
         print("Warning: there are few rows for each class. 20 to 30 give a better classifier.")

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._quality.trained_rows import content_keys
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._measurement.error_table import label_folds
@@ -81,7 +82,8 @@ class OutputData(NamedTuple):
         if not all(fitting):
             pairs = zip(self.training, fitting, strict=True)
             places = [output.place for output, fits in pairs if not fits]
-            print(f"{len(places)} outputs are too long to train on: {'; '.join(places):.500}")
+            outputs = format_count(len(places), "output is", "outputs are")
+            print(f"{outputs} too long to train on: {'; '.join(places):.500}")
             remaining = list(itertools.compress(self.training, fitting))
             check_labels("The remaining training data", remaining, MIN_TRAINING_GROUPS)
 
@@ -106,7 +108,7 @@ def of_step(outputs: Sequence[LabelledOutput], step: str | None) -> list[Labelle
     names = Counter(output.case.request.step.name for output in outputs)
     for name, count in names.items():
         if step not in (None, name):
-            print(f"Skipped {count} outputs of the step {name!r}.")
+            print(f"Skipped {format_count(count, 'output')} of the step {name!r}.")
     return [output for output in outputs if step in (None, output.case.request.step.name)]
 
 
@@ -134,7 +136,7 @@ def usable(
         else:
             found.append(output)
     for reason, count in skipped.items():
-        print(f"Skipped {count} outputs {reason}.")
+        print(f"Skipped the outputs {reason}: {count:,}.")
     _report_contradictions(found)
     return found
 
@@ -151,10 +153,8 @@ def _report_contradictions(outputs: Sequence[LabelledOutput]) -> None:
         equal[_digest([request.step.name, request.output, given_to(request)])].append(output)
     mixed = (same for same in equal.values() if len({one.case.is_right for one in same}) > 1)
     if places := [output.place for same in mixed for output in same]:
-        print(
-            f"{len(places)} outputs are labelled as both correct and wrong. Check "
-            f"{'; '.join(places):.500}"
-        )
+        subject = format_count(len(places), "output is", "outputs are")
+        print(f"{subject} labelled as both correct and wrong. Check {'; '.join(places):.500}")
 
 
 def row_keys(outputs: Sequence[LabelledOutput]) -> list[str]:
@@ -188,8 +188,9 @@ def split(
     seen = {output.group for output in training}
     if leaked := [output for output in held_out if output.group in seen]:
         raise InvalidConfig(
-            f"--test must have other groups than the training data, got {len(leaked)} outputs with "
-            f"a known group or input. Remove them, starting with {leaked[0].place}."
+            "--test must have other groups than the training data, got "
+            f"{format_count(len(leaked), 'output')} with a known group or input. Remove them, "
+            f"starting with {leaked[0].place}."
         )
     if test is None and method != "head":
         candidates = _representative(training) or training
@@ -225,7 +226,8 @@ def check_labels(part: str, outputs: Sequence[LabelledOutput], min_groups: int) 
     right = [output.group for output in outputs if output.case.is_right]
     wrong = [output.group for output in outputs if not output.case.is_right]
     counts = (
-        f"{len(right)} correct and {len(wrong)} wrong outputs in {len({*right, *wrong})} groups"
+        f"{len(right)} correct and {format_count(len(wrong), 'wrong output')} in "
+        f"{len({*right, *wrong})} groups"
     )
     if not has_labels(outputs, min_groups):
         raise InvalidConfig(

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._serving.encoders.stage_record import StageRecord
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.intervals import Estimate, certified_count, clustered_change, percent
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.evaluation._training.class_examples import ClassData, Example
@@ -185,7 +186,8 @@ def _missing_evidence(rows: int) -> str:
     if not rows:
         return "no rows come from a complete batch or a sample= that ran without a first stage"
     if certified_count(rows, _MAX_DIFFERING_SHARE, _RISK) < 0:
-        return f"{rows:,} random rows are too few to choose a threshold"
+        subject = format_count(rows, "random row is", "random rows are")
+        return f"{subject} too few to choose a threshold"
     return "it differs from the large model too often, even on its surest rows"
 
 

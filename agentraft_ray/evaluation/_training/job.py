@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agentraft_ray._serving.addresses import ModelVersion
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
@@ -111,7 +112,8 @@ def encode(
                     omissions.append(question.left_out)
                 break
     if omissions:
-        print(f"{len(omissions)} prompts leave out part of the sources, such as {omissions[0]}.")
+        prompts = format_count(len(omissions), "prompt leaves", "prompts leave")
+        print(f"{prompts} out part of the sources, such as {omissions[0]}.")
     return encoded
 
 

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from agentraft_ray._protocol.impact import AGREED, AT_ONCE
 from agentraft_ray._protocol.plan import Plan, StepSpec
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.terminal import ProgressLine, with_progress
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
@@ -93,7 +94,11 @@ class BatchSample:
                     has_label = entry.has_run and (row.is_labelled or row.is_reviewed)
                     if has_outcome(entry) or (has_label and not entry.is_erased):
                         sampler.add(row, is_labelled=row.is_labelled, is_reviewed=row.is_reviewed)
-                bar.update(f"Sampling {name}: {sampler.count:,} rows", sampler.count, head.size)
+                bar.update(
+                    f"Sampling {name}: {format_count(sampler.count, 'row')}",
+                    sampler.count,
+                    head.size,
+                )
         finally:
             bar.erase()
         rows = sampler.rows(f"batch {name!r}")
@@ -162,7 +167,10 @@ class BatchSample:
                     is_random = is_random and row.entry.key < self.random_end
                     outputs.append(output._replace(is_sampled=is_sampled, is_random=is_random))
         if skipped := len(self.rows) - len(outputs):
-            print(f"Skipped {skipped:,} rows without a stored output of the step {step!r}.")
+            print(
+                f"Skipped {format_count(skipped, 'row')} without a stored output of the step "
+                f"{step!r}."
+            )
         return outputs
 
     async def _class_output(self, row: _Row, log: StepLog, step: str) -> LabelledOutput | None:

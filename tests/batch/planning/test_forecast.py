@@ -93,7 +93,7 @@ async def test_forecast_counts_only_the_valid_rows_that_start() -> None:
         assert (await forecast_of(coordinator, [*rows, {"text": "no id"}])).rows == 20
         rows[0] = {"id": 0, "text": "edited"}
         plan = await batch_of(coordinator, rows).plan()
-    assert "The forecast excludes the 1 rows that run again." in str(plan)
+    assert "The forecast excludes the 1 row that runs again." in str(plan)
 
 
 async def test_forecast_for_a_few_rows_reads_few_logs() -> None:
@@ -140,7 +140,7 @@ async def test_one_row_with_an_unknown_price_leaves_the_dollars_unknown() -> Non
         await batch_of(coordinator, documents(*SHORT)).run()
         forecast = await forecast_of(coordinator, documents(*SHORT, 1_000))
     assert forecast.usd is None
-    assert "price of 1 finished rows is unknown" in forecast.missing
+    assert "price of 1 finished row is unknown" in forecast.missing
 
 
 async def test_rows_without_usage_give_no_forecast_of_zero() -> None:

@@ -295,7 +295,7 @@ async def test_class_may_change_until_an_output_is_stored(family: str) -> None:
 async def test_plan_names_skipped_files(payouts: Coordinator, tmp_path: Path) -> None:
     (tmp_path / "in.jsonl").write_text('{"id": 1}')
     (tmp_path / "_SUCCESS").touch()
-    assert "Skipped 1 files: _SUCCESS\n" in str(await batch_of(payouts, tmp_path).plan())
+    assert "Skipped 1 file: _SUCCESS\n" in str(await batch_of(payouts, tmp_path).plan())
 
 
 def test_blocking_batch_has_every_method() -> None:

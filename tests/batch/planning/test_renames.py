@@ -131,7 +131,7 @@ async def test_replaced_row_with_a_decision_is_reported(
         rows[0]["text"] = "edited"
         assert [*(await batch.plan()).stops] == ([] if id_column else ["lost_decisions"])
         await batch.run(allow="lost_decisions")
-    assert "1 rows with decisions of reviewers are gone" in caplog.text
+    assert "1 row with decisions of reviewers is gone" in caplog.text
 
 
 @pytest.mark.slow

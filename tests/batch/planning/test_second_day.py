@@ -203,7 +203,7 @@ async def test_export_warns_about_the_inputs_of_unstarted_rows(
         assert (await batch.to_arrow(inputs=["id"]))["id"].to_pylist() == [0, 1, 2, 3]
         assert "have not started" not in caplog.text
         assert (await batch.to_arrow())["text"].to_pylist() == ["a", None, None, None]
-    assert "3 rows are left empty, because those rows have not started" in caplog.text
+    assert "3 rows that have not started are left empty" in caplog.text
 
 
 async def test_input_column_that_becomes_text_is_named(

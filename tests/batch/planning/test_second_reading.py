@@ -105,7 +105,7 @@ async def test_row_that_changes_after_the_plan_does_not_start(
     path = write(tmp_path / "in.jsonl", rows := contracts(20))
     await office.batch(contracts(5)).run()
     later = [*rows[:15], *([{"id": 15, "text": "edited"}] if change == "edit" else []), *rows[16:]]
-    with pytest.raises(InvalidConfig, match="1 rows have changed or left since the plan"):
+    with pytest.raises(InvalidConfig, match="1 row has changed or left since the plan"):
         await office.batch(path).run(on_plan=lambda _: write(path, later))
     assert not {"15", "edited"} & {*office.read}
     assert (await office.batch(None).status()).state != "finished"
@@ -124,7 +124,7 @@ async def test_rows_that_return_under_other_ids_still_stop_the_plan(office: Offi
 async def test_unchanged_rows_finish_before_the_error(office: Office, tmp_path: Path) -> None:
     path = write(tmp_path / "in.jsonl", rows := contracts(20))
     await office.batch(contracts(5)).run()
-    with pytest.raises(InvalidConfig, match="1 rows have changed or left since the plan"):
+    with pytest.raises(InvalidConfig, match="1 row has changed or left since the plan"):
         await office.batch(path).run(on_plan=lambda _: write(path, rows[:-1]))
     assert (await office.batch(None).status()).succeeded == 19
 

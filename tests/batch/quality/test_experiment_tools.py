@@ -144,7 +144,7 @@ async def test_call_without_a_recorded_result_runs_and_is_counted() -> None:
     found = await bank.compare(one_step(bank, "1"), Step("settle", settle))
     assert [row["new_output"] for row in found.differences()] == ["0 paid 10 99"]
     assert (found.live_rows, bank.reads) == (1, 1)
-    assert "In 1 rows, a tool or a guard's rule ran live" in str(found)
+    assert "In 1 row, a tool or a guard's rule ran live" in str(found)
 
 
 async def test_recorded_error_is_raised_again() -> None:

@@ -456,7 +456,7 @@ async def test_expired_row_runs_again(office: Office) -> None:
     del office.store.table.runs[(await office.batch.rows())[0].run_id]
     plan = await office.check(office.steps(office.counted("new")))
     assert (plan.checked, plan.again, plan.expired) == (1, 1, 1)
-    assert "logs have expired" in str(plan)
+    assert "log has expired" in str(plan)
     assert office.calls == {"read": 1, "book": 1, "new": 2}
 
 

@@ -91,7 +91,7 @@ async def test_newest_human_value_wins_over_a_column_that_changes_no_row() -> No
     await batch.run()
     assert [row.answer for row in await batch.rows()] == ["loans", team(1)]
     assert (await batch.to_arrow())["gold"].to_pylist() == [team(0), team(1)]
-    assert "1 answers are from reviews" in str(await batch.report())
+    assert "1 answer is from reviews" in str(await batch.report())
     await audit.draw()
     assert (await audit.estimate()).wrong == 2
 

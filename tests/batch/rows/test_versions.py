@@ -169,7 +169,7 @@ async def test_edited_code_warns_once_and_at_each_stale_retry(
     assert len({row.code_digest for row in await batch.rows()}) == 1 + ("Goodbye" in rules)
     for _ in range(2):
         await batch.retry(stale=True)
-    assert caplog.text.count("1 rows keep results of other code") == 2 * warnings
+    assert caplog.text.count("1 row keeps results of other code") == 2 * warnings
 
 
 def test_edit_of_a_file_that_is_already_loaded_is_ignored(load: Any, tmp_path: Path) -> None:

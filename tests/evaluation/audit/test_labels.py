@@ -110,7 +110,7 @@ async def test_one_column_is_not_the_answer_for_several_fields() -> None:
     async with audited([1], Step("read", lambda _: {"total": 1, "tax": 0})) as (_, audit):
         await audit.draw()
         assert await errors(audit) == (0, 0)
-        assert "1 known answers" in str(await audit.estimate())
+        assert "1 known answer was" in str(await audit.estimate())
 
 
 async def test_correct_value_outlives_the_repair_of_its_row() -> None:
@@ -149,4 +149,4 @@ async def test_bound_reports_the_errors_whose_class_is_unknown() -> None:
         await audit.draw(coordinator)
         for item in await audit.unlabelled(None):
             await audit.label(item.run_id, "right" if item.inputs["n"] else "wrong")
-        assert "omit 1 errors" in str(await audit.calibrate(0.6))
+        assert "omit 1 error " in str(await audit.calibrate(0.6))

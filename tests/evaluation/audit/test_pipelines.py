@@ -131,7 +131,7 @@ async def test_rows_that_are_drawn_again_are_not_covered(last: Step, caplog: Any
         redrawn = [row.output for row in await batch.rows() if row.accepted == "redrawn"]
         assert redrawn == [1, BLAMED, STOPPED]
         assert "not covered by an error bound: 3" in str(await batch.report())
-    assert "1 rows run again under an error bound" in caplog.text
+    assert "1 row runs again under an error bound" in caplog.text
 
 
 @pytest.mark.slow

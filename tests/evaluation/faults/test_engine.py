@@ -417,7 +417,7 @@ async def test_warning_is_given_when_scorer_rejects_fault_free_reruns() -> None:
     report = await evaluate(
         pipeline, TASKS[:1], faults=[], verifier=MockVerifier(), scorer=lambda output: output == 0
     )
-    assert "1 of 1 tasks fail or are wrong" in report.evaluation.warnings[0]
+    assert "1 of 1 task failed or went wrong" in report.evaluation.warnings[0]
 
 
 @pytest.mark.slow

@@ -199,7 +199,7 @@ async def test_field_is_labelled_by_its_own_value(capsys: pytest.CaptureFixture[
         examples = (await data_of(shop, field="kind")).examples
     expected = [("billing", 10, True), ("delivery", 10, False), ("login", 1, None)]
     assert list(map(role, examples[:3])) == expected
-    assert "1 answers name no class" in capsys.readouterr().out
+    assert "1 answer names no class" in capsys.readouterr().out
 
 
 @dataclass
@@ -303,7 +303,7 @@ async def test_wrong_record_tests_its_only_field(
     lines[1]["output"]["note"] = "soon"
     data = await data_of(files=[write_lines(tmp_path / "rows", lines)], field="kind")
     assert list(map(role, data.examples[:2])) == [("delivery", 0, True), ("delivery", 0, None)]
-    assert "1 wrong records neither train nor test" in capsys.readouterr().out
+    assert "1 wrong record neither trains nor tests" in capsys.readouterr().out
 
 
 @pytest.mark.slow
