@@ -13,6 +13,7 @@ from agentraft_ray._protocol.records import (
     ListedCall,
     ListedEffect,
     Question,
+    WaitCause,
     abbreviate,
 )
 
@@ -21,6 +22,7 @@ __all__ = [
     "describe_call",
     "differing",
     "earlier_effect_question",
+    "is_about_outcome",
     "meanings",
     "rollback_question",
     "unknown_effect_question",
@@ -139,6 +141,14 @@ def unknown_effect_question(name: str, error: str, foreign: EffectRef | None) ->
         cause="unknown_effect",
         unknown_effect=foreign,
     )
+
+
+def is_about_outcome(cause: WaitCause, options: Sequence[str]) -> bool:
+    """Return True if a question is whether an effect has happened, or what it has returned.
+
+    The other questions about effects need a judgment, so they all offer to fail the step.
+    """
+    return cause == "unknown_effect" and "fail" not in options
 
 
 def _text(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick, SentBack
+from agentraft_ray._protocol.effect_questions import is_about_outcome
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._protocol.records import (
     HUMAN,
@@ -61,7 +62,7 @@ async def _from_log(client: Client, run_id: str) -> OwnOutput:
     if reader.is_disputed or reader.is_sent_back or reader.decided - {last}:
         return _IN_REVIEW
     if last not in reader.outputs:
-        return _without_output(state, is_decided=last in reader.decided)
+        return await _without_output(client, state, is_decided=last in reader.decided)
     if state.impact.accepted == BY_HUMAN and not reader.has_copies and not reader.decided:
         return _IN_REVIEW  # A human has decided in a child run.
     data = await payload_data(client.logs, run_id, reader.outputs[last], state.index)
@@ -69,13 +70,19 @@ async def _from_log(client: Client, run_id: str) -> OwnOutput:
     return OwnOutput(PROTECTS_VALUE if protects_value else "shipped", data)
 
 
-def _without_output(state: RunState, *, is_decided: bool) -> OwnOutput:
+async def _without_output(client: Client, state: RunState, *, is_decided: bool) -> OwnOutput:
     if state.finished is not None and state.finished.outcome == "succeeded" and not is_decided:
         return _UNKNOWN  # A fork has copied only the human's value.
     if state.finished is not None or is_decided:
         return _FAILED
-    needs_human = any(wait.cause or wait.kind == "answer" for wait in state.parked or ())
-    return _IN_REVIEW if needs_human else _UNKNOWN
+    parked = state.parked or ()
+    if any(wait.cause for wait in parked):
+        return _IN_REVIEW
+    if any(wait.kind == "answer" for wait in parked):
+        for wait in await client.waits(state.run_id):
+            if wait.about == "question" and not is_about_outcome(wait.cause, wait.options):
+                return _IN_REVIEW
+    return _UNKNOWN
 
 
 async def _read(client: Client, run_id: str) -> tuple[_Reader, RunState]:
@@ -117,7 +124,7 @@ class OwnSteps:
         has_asked = reader.has_asked
         is_answered = reader.is_answered
         if changed is None:
-            needs_human |= _without_output(state, is_decided=False) == _IN_REVIEW
+            needs_human |= await _without_output(client, state, is_decided=False) == _IN_REVIEW
             for started in state.started_children.values():
                 record = await client.logs.record(run_id, started.position)
                 assert isinstance(record, CallRecorded)
@@ -214,6 +221,8 @@ class _Reader:
         command = record.command
         if isinstance(command, Answer):
             question = state.of(record.step).questions.get(command.question)
+            if question is not None and is_about_outcome(question.cause, question.options):
+                return  # No version is at fault, and an experiment can never lose a reply.
             is_approval = question is not None and question.cause == "approval"
             self.needs_human |= not (command.is_default or (is_approval and command.text == "yes"))
             is_own = question is not None and question.cause == "question"

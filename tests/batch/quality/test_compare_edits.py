@@ -273,3 +273,40 @@ async def test_rows_that_ask_a_question_are_unknown(
     assert (await batch.run()).succeeded == 5
     found = await desk.batch(version("b")).experiment()
     assert (found.rows, found.differing, found.unknown) == (2, 0, 3)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("answers", [("yes", "paid"), ("no",), ()], ids=["yes", "no", "open"])
+async def test_lost_reply_is_no_error_of_a_version(
+    answers: tuple[str, ...], is_child: bool
+) -> None:
+    losses = {0, 1, 2}
+
+    def transfer(number: int) -> str:
+        if number in losses:
+            losses.remove(number)
+            raise TimeoutError
+        return "paid"
+
+    def version(name: str) -> Coordinator:
+        async def pay(ctx: StepContext) -> str:
+            return await ctx.once("pay", transfer, ctx.task.inputs["id"])
+
+        async def sort(ctx: StepContext) -> str:
+            return await (ctx.run(Step("pay", pay), ctx.task.inputs) if is_child else pay(ctx))
+
+        return wrap(Step("sort", sort, version=name, needs_approval=True), store=desk.store)
+
+    desk = Desk(5)
+    batch = await desk.run(coordinator := version("a"))
+    for answer in answers:
+        for row in await batch.rows(ids=[0, 1, 2]):
+            await coordinator.answer(row.run_id, answer)
+        await batch.run()
+    for row in await batch.rows(status="waiting"):
+        if row.cause.startswith("approval"):
+            await coordinator.accept(row.run_id, "sort")
+    assert (await batch.run()).succeeded == (5 if answers else 2)
+    found = await desk.batch(version("b")).experiment()
+    assert (found.old.in_review, found.differing) == (0, 0)
+    assert (found.rows, found.unknown) == ((5, 0) if answers else (2, 3))
