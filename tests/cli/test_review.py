@@ -108,7 +108,8 @@ def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: li
         f"wrap(pipeline).batch([{{'text': 'Hi'}}], name={name!r}, "
         "goal='Reply').run()"
     )
-    subprocess.run([sys.executable, *start], cwd=project, check=True)
+    # The cases write files of one size within a second, so cached bytecode would look current.
+    subprocess.run([sys.executable, "-B", *start], cwd=project, check=True)
     assert "run the batch" in agentraft("review", "--batch", name, "accept-all").err
     assert "job" not in sys.modules
     run_id = agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]
