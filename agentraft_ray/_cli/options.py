@@ -351,12 +351,17 @@ async def open_client(
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
 
-    has_runs = deployment.store != "embedded" or data_directory(deployment.directory).is_dir()
+    directory = data_directory(deployment.directory) if deployment.store == "embedded" else None
     # A read-only command must not create the data directory.
     store: CheckpointStore
-    if has_runs:
+    if directory is None or directory.is_dir():
         store = create_store(deployment if follows else impatient(deployment))
     else:
+        click.echo(
+            f"There is no store in {directory}. If your runs are elsewhere, change to their "
+            "project's directory, or pass --directory or --store.",
+            err=True,
+        )
         store = InMemoryCheckpointStore()
     client = Client(store, create_cipher(deployment), lease_ttl_s=deployment.lease_ttl_s)
     try:

@@ -146,7 +146,8 @@ class BatchRow:
         probability: Their lowest `StepRun.probability`, or None.
         inputs: The inputs of that run, if they were requested and its log still exists.
         answer: The row's right answer, or None if it is unknown. It is the latest value that an
-            auditor or reviewer has supplied, or else the value in `answer_column`.
+            auditor or reviewer has supplied, or else the value in `answer_column`, unless an
+            auditor has marked that value as wrong.
     """
 
     id: str | None

@@ -96,6 +96,12 @@ def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name
     assert f"{name}x" in agentraft("review", "--batch", f"{name}x", code=None).err
 
 
+def test_directory_without_a_store_is_named(agentraft: Agentraft, tmp_path: Path) -> None:
+    missing = tmp_path / "elsewhere"
+    assert f"no store in {missing}" in agentraft("review", "--directory", str(missing)).err
+    assert not missing.exists()
+
+
 def test_note_without_a_decision_is_rejected(agentraft: Agentraft) -> None:
     assert "--note" in agentraft("review", "import", "items.csv", "--note", "Hi", code=2).err
 

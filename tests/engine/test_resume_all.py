@@ -251,6 +251,19 @@ async def test_decision_without_owner_warns_unless_resumed(
     assert ("has no owner" in caplog.text) is not resumes
 
 
+async def test_decision_on_a_run_of_another_name_warns(
+    service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    await service.replica().run(TASK)
+    replica = service.replica(name="leters")
+    await replica.resume_all()
+    await replica.accept("r", "write")
+    assert "belongs to the pipeline 'letters', and this one is 'leters'" in caplog.text
+
+    await service.replica().resume_all()
+    assert (await service.replica().handle("r").result()).output == "sent"
+
+
 async def test_result_identifies_wait_but_never_has_draft(service: Service) -> None:
     replica = service.replica()
     result = await replica.run(TASK)

@@ -12,6 +12,7 @@ from agentraft_ray.batch._context import BatchContext
 from agentraft_ray.batch._exporting.included import read_row_tasks
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._rows.outcomes import read_output
+from agentraft_ray.batch._rows.right_answers import get_right_value
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Result
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client
@@ -46,7 +47,7 @@ def build_row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | N
     """Return the public form of an entry, with its decoded output and the task of its run."""
     run_id = table.run_id(entry) if entry.has_run else None
     result = entry.result
-    known = entry.right_answer()
+    right_value = get_right_value(entry)
     answers = (result and result.answers) or Answers()
     return BatchRow(
         id=entry.id,
@@ -70,7 +71,7 @@ def build_row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | N
         model="; ".join(answers.models) or None,
         probability=answers.probability,
         inputs=None if task is None else decode_output(task.inputs),
-        answer=decode_output(known.value) if known and known.value else None,
+        answer=decode_output(right_value) if right_value else None,
     )
 
 

@@ -17,7 +17,14 @@ from agentraft_ray.checkpoint._batches.right_answers import (
 )
 from agentraft_ray.checkpoint._batches.table import Entry
 
-__all__ = ["add_label", "digest_output", "list_effects", "with_added", "with_reviewed"]
+__all__ = [
+    "add_label",
+    "digest_output",
+    "get_right_value",
+    "list_effects",
+    "with_added",
+    "with_reviewed",
+]
 
 _MARK_BYTES = 12
 
@@ -32,6 +39,16 @@ def digest_output(output: bytes, effects: list[str]) -> bytes:
     """Return the key of a human's judgment of an encoded output with its effects."""
     value = equality_digest(decode_output(output))
     return digest_of_parts(value, *map(str.encode, effects))[:_MARK_BYTES]
+
+
+def get_right_value(entry: Entry) -> bytes | None:
+    """Return the encoded right result, or None if it is unknown or a human has marked it wrong."""
+    answer = entry.right_answer()
+    if answer is None or answer.value is None:
+        return None
+    if answer.marks and answer.marks.get(digest_output(answer.value, list_effects(entry))) is False:
+        return None
+    return answer.value
 
 
 def with_added(entry: Entry, value: bytes, source: AnswerSource) -> Entry:

@@ -154,6 +154,15 @@ async def test_row_that_is_marked_wrong_without_a_value_is_listed() -> None:
     assert await wrong_ids(batch) == []
 
 
+async def test_table_value_that_an_auditor_marks_wrong_is_no_answer() -> None:
+    desk = Desk(2)
+    batch = await desk.run(coordinator := desk.version("a"))
+    await (audit := Audit(coordinator, "week")).draw()
+    await audit.label((await batch.rows())[1].run_id, "wrong")
+    await audit.add_answers({0: team(0), 1: team(1)})
+    assert [row.answer for row in await batch.rows()] == [team(0), None]
+
+
 async def test_reviewers_value_counts_in_an_audit_that_draws_its_row() -> None:
     desk = Desk(1)
     batch = await desk.run(coordinator := desk.version("a", wrong={0}))
