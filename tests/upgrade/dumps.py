@@ -6,11 +6,37 @@ import ast
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
+
+from agentraft_ray.checkpoint.redis._archive_catalog import FileEntry
+
+_CATALOG = b"agentraft:{runs}:catalog"
+_EXPIRING = (b"agentraft:lease:", b"agentraft:queue:")  # Heartbeats and notifications.
+
 
 def dump(client: Any) -> str:
     """Return the commands that restore all keys. They set no expiry, so the data does not age."""
     keys = sorted(client.scan_iter())
     return "".join(f"{command!r}\n" for key in keys for command in _commands(client, key))
+
+
+def dump_for_release(client: Any) -> str:
+    """Return a `dump` without the keys that soon expire, and without this machine's addresses."""
+    commands = []
+    for key in sorted(client.scan_iter()):
+        if key == _CATALOG:
+            commands += [_hide_addresses(*command) for command in _commands(client, key)]
+        elif not key.startswith(_EXPIRING) and not key.endswith(b":archiver"):
+            commands += _commands(client, key)
+    return "".join(f"{command!r}\n" for command in commands)
+
+
+def _hide_addresses(verb: Any, key: Any, name: Any, data: Any) -> tuple[object, ...]:
+    if name.startswith(b"f:"):
+        entry = msgspec.msgpack.decode(data, type=FileEntry)
+        entry = msgspec.structs.replace(entry, url="/example/archive", store="redis://example")
+        data = msgspec.msgpack.encode(entry)
+    return verb, key, name, data
 
 
 def restore(client: Any, text: str) -> None:
