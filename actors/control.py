@@ -147,8 +147,7 @@ class RayMeter(Meter):
     """A `Meter` that exports to Ray's metrics, with a `deployment` label on every series.
 
     Histograms are exported as gauges named after their series. Ray's own histogram takes values one
-    at a time, replays each in the node agent, and estimates the sum from the buckets (decision
-    0021).
+    at a time, replays each in the node agent, and estimates the sum from the buckets.
     """
 
     def __init__(self, deployment: str) -> None:
