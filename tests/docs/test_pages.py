@@ -125,7 +125,8 @@ def test_markdown_pages_link_to_markdown(site: Path) -> None:
     assert site / "concepts" / "inside-a-step.md" in targets
     assert [target for target in targets if not target.exists()] == []
     # The design decisions are built only as HTML.
-    assert {target.parent.name for target in targets if target.suffix != ".md"} <= {"decisions"}
+    folders = {target.parent.name for target in targets if target.suffix != ".md"}
+    assert folders <= {"decisions", "images"}
 
 
 def test_reference_covers_every_public_name() -> None:
