@@ -91,7 +91,7 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KnownOutage(AgentRaftError):
-    """An outage of a service that AgentRaft runs itself. The field `outage` describes it."""
+    """An outage that AgentRaft has detected itself. The field `outage` describes it."""
 
     outage: Outage
 
@@ -283,9 +283,10 @@ def outage_of(
     endpoint = ""
     for cause in causes_of(error, ignored):
         if isinstance(cause, BaseExceptionGroup):
+            visited = {*ignored, id(cause)}  # A member may have been raised from its own group.
             return _most_severe(
                 [
-                    outage_of(part, is_model_call=is_model_call, ignored=ignored)
+                    outage_of(part, is_model_call=is_model_call, ignored=visited)
                     for part in cause.exceptions
                 ]
             )
@@ -311,20 +312,21 @@ def outage_of(
     return Outage(kind, was_sent is False, endpoint or _endpoint_of(found[0]))
 
 
-def is_reply_lost(error: BaseException) -> bool:
+def is_reply_lost(error: BaseException, ignored: Collection[int] = ()) -> bool:
     """Return True for a timeout, a broken connection, or the status 502, 503 or 504.
 
-    The service may have acted on the request, and its own answer has not arrived.
+    The service may have acted on the request, and its own answer has not arrived. See `outage_of`
+    for `ignored`.
 
     >>> is_reply_lost(TimeoutError()), is_reply_lost(ConnectionRefusedError())
     (True, False)
     """
-    for cause in causes_of(error):
+    for cause in causes_of(error, ignored):
         if isinstance(cause, BaseExceptionGroup):
-            return any(map(is_reply_lost, cause.exceptions))
+            return any(is_reply_lost(part, {*ignored, id(cause)}) for part in cause.exceptions)
         if (response := http_response_of(cause)) is not None:
             return response[0] in _GATEWAY_STATUSES
-    outage = outage_of(error)
+    outage = outage_of(error, ignored=ignored)
     if outage is None or outage.is_harmless:
         return False
     return outage.kind in (FaultKind.TIMEOUT, FaultKind.CONNECTION)

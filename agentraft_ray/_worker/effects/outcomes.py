@@ -27,11 +27,22 @@ def declares_not_performed(error: BaseException) -> bool:
     return False
 
 
-def was_refused(error: BaseException, outage: Outage | None) -> bool:
-    """Return True if the failed request changed nothing, or a tool has paused for a human."""
+def was_refused(
+    error: BaseException, outage: Outage | None, groups: frozenset[int] = frozenset()
+) -> bool:
+    """Return True if the failed request changed nothing, or a tool has paused for a human.
+
+    `groups` has the `id` of each group around `error`, which may also be the error's cause.
+    """
     for cause in explicit_causes(error):
+        if id(cause) in groups:
+            break
         if isinstance(cause, BaseExceptionGroup):
-            return all(was_refused(part, outage_of(part)) for part in cause.exceptions)
+            around = groups | {id(cause)}
+            return all(
+                was_refused(part, outage_of(part, ignored=around), around)
+                for part in cause.exceptions
+            )
         if (response := http_response_of(cause)) is not None:
             return is_refusal(response[0])
     if outage is not None:

@@ -209,6 +209,27 @@ async def test_parent_of_a_failed_child_waits_for_the_answer(has_paid: bool) -> 
     assert len(bank.payments) == has_paid
 
 
+@pytest.mark.parametrize("is_effect", [False, True])
+@pytest.mark.parametrize("has_cause", [False, True])
+async def test_member_that_is_raised_from_its_group_fails_the_step(
+    is_effect: bool, has_cause: bool
+) -> None:
+    async def unwrap() -> None:
+        try:
+            raise ExceptionGroup("tasks", [ValueError("declined")])
+        except ExceptionGroup as group:
+            if has_cause:
+                raise group.exceptions[0] from group
+            raise group.exceptions[0]  # noqa: B904 - the group becomes its context
+
+    async def step(ctx: StepContext) -> None:
+        await (ctx.once("pay", unwrap) if is_effect else unwrap())
+
+    result = await run_with_answers(coordinator_for(Step("settle", step, max_errors=0)))
+    assert result.status == "failed"
+    assert "ValueError: declined" in result.error
+
+
 @pytest.mark.slow
 @each_truth
 async def test_batch_row_waits_for_the_answer(has_paid: bool) -> None:
