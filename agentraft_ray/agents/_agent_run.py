@@ -25,6 +25,7 @@ from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.content import files_in, texts_in
 from agentraft_ray._values.file import File
@@ -174,6 +175,8 @@ class AgentRun:
         self.root = self.journal.scope
         self.codec = ResultCodec()
         self.waits_for_outage = options.on_outage == "wait"
+        # The tools that may appear later. They prevent no error, because a hook may rename them.
+        self.expected_tools: Collection[str] = ()
         self._guard = options.guard or Guard()
         self._unmatched = set(options.named_effects)
         self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
@@ -332,7 +335,7 @@ class AgentRun:
         """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
         is_effect = self._declaration(call) is not None or self._is_named_effect(call)
         if not is_effect:
-            self._check_effect_names(call.name)
+            self._check_effect_names(call)
         identity = call.name.encode(), digest_of(call.arguments)
         scope = self.auxiliary_scope(b"tool", *identity)
         work = functools.partial(self._reporting, work)
@@ -458,9 +461,10 @@ class AgentRun:
             )
         return call.name in self.options.named_effects or (call.is_approved and not call.is_agent)
 
-    def _check_effect_names(self, tool: str) -> None:
-        """Fail the step if `tool` might be an effect whose name the user has misspelled."""
+    def _check_effect_names(self, call: AgentToolCall) -> None:
+        """Fail the step or warn if a tool might be an effect whose name is misspelled."""
         guard = self._guard
+        tool = call.name
         if not self._unmatched or tool in guard.unguarded:
             return
         guarded = self._unmatched & self.options.remote_effects
@@ -478,6 +482,18 @@ class AgentRun:
                     "which is not among the agent's known tools. Use the name that the model "
                     f"sees. If that tool appears only later, pass Guard(unguarded=[{tool!r}])."
                 )
+        # An error could be wrong, because a handoff, a filter or a server may add the tool later.
+        unknown = sorted(self._unmatched.difference(self.expected_tools))
+        if unknown and not call.is_agent:
+            warn_once(
+                "step %r: the tool %r runs as a read, but the effects %s are not among the agent's "
+                "known tools. If one of them means this tool, a retry can repeat its action, so "
+                "correct the name. If they appear only later, pass guard=Guard(unguarded=[%r]).",
+                self.ctx.step_name,
+                tool,
+                str(unknown),
+                tool,
+            )
 
     # --- the end of the attempt ---
 

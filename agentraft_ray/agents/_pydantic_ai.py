@@ -177,6 +177,7 @@ def pydantic_ai(
 
     async def run_agent(run: AgentRun) -> Any:
         ctx = run.ctx
+        run.expected_tools = tools.keys()
         history = await _load_history(message_history, run.ctx)
         with _final_errors(run), contextlib.ExitStack() as overrides:
             for other in sub_agents:

@@ -8,16 +8,26 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mcp import Client, MCPError
+from mcp import Client, MCPError, StdioServerParameters
 from mcp.server.mcpserver.exceptions import ToolError
 
-from agentraft_ray import Guard, RunResult, Step, Task, recorded
+from agentraft_ray import (
+    Coordinator,
+    Guard,
+    InMemoryCheckpointStore,
+    RunResult,
+    Step,
+    Task,
+    Vote,
+    agents,
+    recorded,
+)
 from agentraft_ray.errors import InvalidConfig
 from tests.agents.drivers import FRAMEWORKS
 from tests.agents.mcp_agents import connected, openai_server, stdio_server
 from tests.agents.mcp_bank import BALANCE, PAY, Bank, open_bank
 from tests.mcp_service import short_outage_pauses
-from tests.worker.helpers import coordinator_for, run_with_answers
+from tests.worker.helpers import TASK, coordinator_for, run_with_answers
 
 each_adapter = pytest.mark.parametrize("framework", FRAMEWORKS)
 each_framework = pytest.mark.parametrize("framework", [*FRAMEWORKS, "recorded"])
@@ -249,3 +259,108 @@ async def test_exit_of_a_stdio_server(bank: Bank, framework: str, tmp_path: Path
     result = await run(step, "yes", max_errors=1)
     assert result.output == "paid, 100 euros"
     assert (tmp_path / "pay").read_text().split() == ["call"]
+
+
+@pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai"])
+async def test_effect_that_matches_no_tool_warns(
+    bank: Bank, framework: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert (await run(await bank.step(framework, [BALANCE], [PAY]))).success
+    quiet = Guard(unguarded=["balance"])
+    step = await bank.step(framework, [BALANCE], effects=["appears_later"], guard=quiet)
+    assert (await run(step)).success
+    assert "known tools" not in caplog.text
+    name = f"transfer_{framework}"  # A process logs each warning once.
+    assert (await run(await bank.step(framework, [PAY], effects=[name]))).success
+    assert f"the tool 'pay' runs as a read, but the effects ['{name}']" in caplog.text
+
+
+async def test_effect_of_a_sub_agent_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    from pydantic_ai import Agent
+    from pydantic_ai.models.test import TestModel
+
+    def refund() -> str:
+        return "refunded"
+
+    async def delegate() -> str:
+        return (await clerk.run("Refund")).output
+
+    clerk = Agent(TestModel(), tools=[refund])
+    lead = Agent(TestModel(), tools=[delegate])
+    assert (await run(agents.pydantic_ai(lead, sub_agents=[clerk], effects=["refund"]))).success
+    assert "known tools" not in caplog.text
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "strands"])
+async def test_effect_that_matches_no_tool_is_rejected(bank: Bank, framework: str) -> None:
+    try:
+        problem = (await run(await bank.step(framework, [PAY], effects=["transfer"]))).error
+    except InvalidConfig as error:
+        problem = str(error)
+    assert "'transfer'" in problem
+    assert bank.payments == []
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+async def test_agent_that_fails_after_a_lost_reply_pays_once(bank: Bank, fresh: bool) -> None:
+    store = InMemoryCheckpointStore()
+
+    async def release(max_turns: int) -> Coordinator:
+        options = {"effects": ["pay"], "max_turns": max_turns}
+        step = await bank.step("openai_agents", [PAY], [BALANCE], **options)
+        return coordinator_for(Step("agent", step), store=store)
+
+    bank.faults = {"pay": ["timeout"]}
+    async with await release(2) as coordinator:
+        for failed in (await coordinator.run(TASK), await coordinator.retry(TASK.id)):
+            assert (failed.status, failed.effects[0].status) == ("failed", "unknown")
+            assert "may have happened and are not undone: 'pay'" in failed.error
+    async with await release(3) as coordinator:
+        [wait] = (await coordinator.retry(TASK.id, fresh=fresh)).waits
+    assert wait.message.endswith("Has it happened?")
+    assert bank.payments == [5]
+
+
+@each_framework
+@pytest.mark.parametrize(
+    ("request_name", "status"), [("balance", 401), ("pay", 403), ("handshake", 401)]
+)
+async def test_rejected_credentials_wait_for_resume(
+    bank: Bank, framework: str, request_name: str, status: int
+) -> None:
+    step = await bank.step(framework, [BALANCE], [PAY])
+    names = ["server/discover", "initialize"] if request_name == "handshake" else [request_name]
+    bank.faults = {name: [status] * 10 for name in names}
+    async with coordinator_for(Step("agent", step, max_errors=0)) as coordinator:
+        result = await coordinator.run(TASK)
+        assert [wait.kind for wait in result.waits] == ["outage"], result.error or result.output
+        assert f"HTTP {status}" in result.error
+        bank.faults = {}
+        assert (await coordinator.run(Task("Look"))).success  # Other runs may have other tokens.
+        assert (await coordinator.resume(TASK.id)).output == "100 euros, paid"
+    assert bank.payments == [5, 5]
+
+
+@pytest.mark.parametrize("place", ["child", "vote"])
+async def test_rejected_credentials_are_no_failure_of_a_child_or_voter(
+    bank: Bank, place: str
+) -> None:
+    agent = await bank.step("pydantic_ai", [BALANCE])
+
+    async def parent(ctx: Any) -> Any:
+        return await ctx.run(Step("child", agent, max_errors=0))
+
+    step = Step("agent", agent, vote=Vote(margin=2, max_samples=2)) if place == "vote" else parent
+    bank.faults = {"balance": [401] * 10}
+    async with coordinator_for(step) as coordinator:
+        assert [wait.kind for wait in (await coordinator.run(TASK)).waits] == ["outage"]
+        bank.faults = {}
+        assert (await coordinator.resume(TASK.id)).output == "100 euros"
+
+
+@pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai", "strands", "recorded"])
+async def test_missing_command_fails_the_step(bank: Bank, framework: str) -> None:
+    server = StdioServerParameters(command="no-such-server")
+    result = await run(await bank.step(framework, [BALANCE], server=server))
+    assert result.status == "failed"
+    assert "no-such-server" in result.error

@@ -19,11 +19,12 @@ from types import ModuleType
 from typing import Any
 
 from agentraft_ray._util.import_hooks import after_import
-from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.outages import KnownOutage, Outage, outage_of
 from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._worker.effects.write_requests import count_writes, is_refusal, suspend_counting
 from agentraft_ray._worker.journal.failures import Disconnected
+from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
     "McpRequest",
@@ -48,6 +49,7 @@ before_mcp_call: ContextVar[Callable[[McpRequest], None] | None] = ContextVar(
 # The SDK's codes of JSON-RPC errors.
 _CONNECTION_CLOSED = -32000
 _REQUEST_TIMEOUT = -32001
+_CREDENTIAL_STATUSES = (401, 403)
 _SESSION_HEADER = "mcp-session-id"
 _ACCEPTED_TYPES = "application/json, text/event-stream"
 
@@ -175,7 +177,16 @@ class McpRequest:
             request=response.request,
             response=response,
         )
-        return error
+        if status not in _CREDENTIAL_STATUSES:
+            return error
+        # A model cannot repair the credentials, and would answer without its tools.
+        rejection = KnownOutage(
+            f"the MCP server {response.request.url.host} has rejected the credentials with HTTP "
+            f"{status}. Renew them or grant the permission, and resume the run.",
+            outage=Outage(FaultKind.AUTH, is_harmless=True),
+        )
+        rejection.__cause__ = error
+        return rejection
 
     def _is_local(self, error: BaseException) -> bool:
         """Return True if the SDK has raised an error, because servers use the same code."""
