@@ -6,6 +6,7 @@ Steps never run in the calling process.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
@@ -19,6 +20,7 @@ from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._result import RunResult, error_result
+from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
@@ -33,6 +35,8 @@ from agentraft_ray.pipeline import Task
 __all__ = ["ClusterConnection"]
 
 T = TypeVar("T")
+
+_log = logging.getLogger("agentraft_ray")
 
 
 class _Relay:
@@ -98,6 +102,7 @@ class ClusterConnection:
         self._followed: Counter[str] = Counter()
         self._scanner: asyncio.Task[None] | None = None
         self._no_owner = ThrottledWarning()
+        self._continues = ThrottledWarning()
 
     async def run(
         self,
@@ -118,10 +123,20 @@ class ClusterConnection:
             if on_waiting is None
             else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
         )
-        with waits_for_run():
-            return await _await_and_flush(
-                self.call(self._run(run_id, task, budget, relay, report)), relay
-            )
+        try:
+            with waits_for_run():
+                return await _await_and_flush(
+                    self.call(self._run(run_id, task, budget, relay, report)), relay
+                )
+        except asyncio.CancelledError:
+            if is_single_run(run_id):
+                self._continues.log(
+                    "run %s continues on the cluster, although its caller was cancelled. Try again "
+                    "with the same id, because a new run would repeat its effects. To stop the "
+                    "run, call cancel.",
+                    run_id,
+                )
+            raise
 
     async def _run(
         self,
@@ -202,6 +217,11 @@ class ClusterConnection:
         """Let the cluster's coordinators scan for runs until `close`. `hook` receives no events."""
         await self.check_code()
         await self.call(self._start_scanning())
+        if hook is not None:
+            _log.warning(
+                "on_event receives no events of the runs that resume_all continues on a cluster. "
+                "Read them with follow."
+            )
 
     async def _start_scanning(self) -> None:
         await self.cluster.adopt([self._compiled], [])  # Announce this release to the coordinators.

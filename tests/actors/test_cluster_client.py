@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -144,3 +145,24 @@ def test_events_reach_hook_after_submitter_loop_ends(
         cluster._client.background.run(finish())
         assert asyncio.run(handle.result()).success
     assert len(seen) == 1
+
+
+async def test_cancelled_call_warns_that_its_run_continues(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with cluster_of(FakeCoordinator()) as cluster, pytest.raises(TimeoutError):
+        await asyncio.wait_for(coordinator_of(cluster).run(ONE), 0.05)
+    assert "run one continues on the cluster" in caplog.text
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+async def test_resume_all_warns_that_hook_misses_events(
+    has_hook: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with cluster_of(FakeCoordinator()) as cluster:
+        monkeypatch.setattr(cluster._client, "adopt", AsyncMock())
+        named = replace(COMPILED, pipeline=Pipeline([Step("a", report)], "reports"))
+        async with cluster._coordinator(named) as coordinator:
+            coordinator.on_event = print if has_hook else None
+            await coordinator.resume_all()
+    assert ("on_event receives no events" in caplog.text) == has_hook
