@@ -44,6 +44,7 @@ __all__ = [
     "complete",
     "error_result",
     "last_error",
+    "replace_waits",
     "result_of",
     "result_with",
     "status_result_of",
@@ -549,22 +550,9 @@ def status_result_of(state: RunState) -> RunResult:
         result.error_kind = "RunWaiting"
         result.error_fields = {"run_id": state.run_id, "reason": "running"}
     elif finished is None:
-        reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
         result.waits = identify_waits(state)
-        result.waiting_for = list_reasons(result.waits)
-        result.error_kind = _waiting_kind({wait.kind for wait in state.parked or ()})
-        result.error_fields = {
-            "run_id": state.run_id,
-            "reason": reasons,
-            "since": state.waits_since,
-        }
-        since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(state.waits_since))
-        more = "" if state.parked == REOPENED else " (resume it when that is resolved)"
-        result.error = (
-            f"{result.error_kind}: the run has been waiting since {since} for "
-            f"{describe_waits(result.waiting_for)}{more}"
-        )
+        _describe_waiting(result, state, state.parked or ())
     elif not result.success:
         result.status = "cancelled" if finished.outcome == "cancelled" else "failed"
         result.error_kind = finished.error.kind if finished.error else "AgentRaftError"
@@ -575,6 +563,28 @@ def status_result_of(state: RunState) -> RunResult:
         if result.error_fields.get("error_type"):
             result.error_fields["error_type"] = ErrorType(result.error_fields["error_type"])
     return result
+
+
+def replace_waits(result: RunResult, state: RunState, waits: tuple[Wait, ...]) -> None:
+    """Make a waiting result list other waits than those in its log."""
+    result.waits = waits
+    _describe_waiting(result, state, waits)
+
+
+def _describe_waiting(result: RunResult, state: RunState, reasons: tuple[Wait, ...]) -> None:
+    result.waiting_for = list_reasons(result.waits)
+    result.error_kind = _waiting_kind({wait.kind for wait in reasons})
+    result.error_fields = {
+        "run_id": state.run_id,
+        "reason": "; ".join(map(str, reasons)),
+        "since": state.waits_since,
+    }
+    since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(state.waits_since))
+    more = "" if reasons == REOPENED else " (resume it when that is resolved)"
+    result.error = (
+        f"{result.error_kind}: the run has been waiting since {since} for "
+        f"{describe_waits(result.waiting_for)}{more}"
+    )
 
 
 def error_result(

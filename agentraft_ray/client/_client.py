@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
@@ -18,10 +18,10 @@ from agentraft_ray._engine.forking import fork
 from agentraft_ray._engine.observers import logged_events
 from agentraft_ray._engine.recovery import check_outputs_readable
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import Rerun, abbreviate
+from agentraft_ray._protocol.records import Rerun, Wait, abbreviate
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._protocol.state import RunState, reject_copy
-from agentraft_ray._result import Commits, RunResult, result_of
+from agentraft_ray._result import Commits, RunResult, replace_waits, result_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id, is_batch_run
 from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -185,6 +185,8 @@ class Client(DecisionVerbs):
     async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
         """Return the current state of a run as a `RunResult`.
 
+        It omits a wait that was decided, even if the run has yet to apply the decision.
+
         Args:
             run_id: The id of the run.
             compiled: The run's pipeline, whose steps declare the types of the outputs. Without it,
@@ -193,7 +195,25 @@ class Client(DecisionVerbs):
         started = time.perf_counter()
         commits = Commits()
         state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
-        return await result_of(state, self.outputs_of(state, compiled), commits, started)
+        result = await result_of(state, self.outputs_of(state, compiled), commits, started)
+        if decided := await self._find_decided(run_id, result.waits):
+            remaining = tuple(wait for wait in result.waits if wait.id not in decided)
+            replace_waits(result, state, remaining or (Wait("drained"),))
+        return result
+
+    async def _find_decided(self, run_id: str, waits: Iterable[Wait]) -> set[str]:
+        """Return the ids of the waits that a decision has ended before an owner has applied it."""
+        ids_by_run: dict[str, set[str]] = {}
+        for wait in waits:
+            if wait.id:
+                waiting_run = wait.children[-1][0] if wait.children else run_id
+                ids_by_run.setdefault(waiting_run, set()).add(wait.id)
+        decided: set[str] = set()
+        if ids_by_run:
+            for waiting_run in await self.store.inboxes(list(ids_by_run)):
+                decisions = await RunDecisions.read(self.logs, waiting_run, self._folds)
+                decided |= ids_by_run[waiting_run] - {it.id for it in decisions.undecided_waits()}
+        return decided
 
     def outputs_of(self, state: RunState, compiled: CompiledPipeline | None) -> RunOutputs:
         """Return a reader for the outputs of a run.

@@ -389,3 +389,26 @@ async def test_views_show_added_step(service: Service) -> None:
     assert [it.step for it in entries if it.kind == "committed"] == LONGER.split()
     events = [it async for it in new.events("r")]
     assert [it.step_name for it in events if it.type == "step_committed"] == LONGER.split()
+
+
+@pytest.mark.parametrize("is_in_child", [False, True])
+async def test_refused_run_does_not_list_its_decided_wait(
+    service: Service, is_in_child: bool
+) -> None:
+    original = release_with_child(service, "write send") if is_in_child else service.release()
+    [wait] = (await original.run(TASK)).waits
+    other = service.release("plan write")
+    await other.accept("r", wait.step, wait_id=wait.id)
+    result = await other.result("r")
+    assert (result.status, result.waiting_for) == ("waiting", ("drained",))
+    assert [it.id for it in result.waits] == [""]
+    assert "for a coordinator to resume it" in result.error
+    assert (await original.resume("r")).success
+
+
+async def test_result_lists_the_waits_that_are_still_open(service: Service) -> None:
+    steps = [Step(name, service.run_step, needs_approval=True, after=[]) for name in "ab"]
+    coordinator = wrap(Pipeline(steps, "pair"), store=service.store, verifier=RulesVerifier())
+    first, second = (await coordinator.run(TASK)).waits
+    await coordinator.accept("r", "a", wait_id=first.id)
+    assert [it for it in (await coordinator.result("r")).waits if it.id] == [second]
