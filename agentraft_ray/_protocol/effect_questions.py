@@ -15,6 +15,7 @@ from agentraft_ray._protocol.records import (
     Question,
     abbreviate,
 )
+from agentraft_ray._util.identity import digest_of_parts
 
 __all__ = [
     "MAX_LISTED_EFFECTS",
@@ -24,6 +25,7 @@ __all__ = [
     "meanings",
     "rollback_question",
     "unknown_effect_question",
+    "unknown_effect_question_id",
 ]
 
 MAX_LISTED_EFFECTS = 200
@@ -69,6 +71,11 @@ def meanings(options: Sequence[str], count: int) -> dict[str, str]:
             "fail": "Stop, and let the run fail.",
         }
     return {option: known[option] for option in options}
+
+
+def unknown_effect_question_id(key: bytes, position: int) -> bytes:
+    """Return the id of the question whether the effect with its record at `position` happened."""
+    return digest_of_parts(key, b"%d" % position)[:16]
 
 
 def rollback_question(reason: str, effects: Sequence[ListedEffect]) -> Question:

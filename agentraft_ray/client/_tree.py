@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from agentraft_ray._protocol.effect_questions import unknown_effect_question_id
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -54,6 +55,7 @@ class TreeNode:
         status: The status of the attempt or call. That of a verdict is "passed", "rejected" or
             "undecided". A call that a guard would have blocked has the status "shadow".
         summary: The start of a tool's arguments, of an attempt's error, or of a verdict's reason.
+            For an effect, it also says if only a human has confirmed the outcome.
         attempt: The number of the attempt. For a step, it is that of the latest attempt.
         first_call: The index of the node's first call in the attempt's `Transcript`.
         calls: The number of calls from there on that belong to the node, including its own.
@@ -111,6 +113,10 @@ class _TreeBuilder:
         self._attempts = defaultdict[tuple[int, int], _AttemptLog](_AttemptLog)
         self._summaries: dict[int, str] = {}
         self._child_costs: dict[str, Cost] = {}
+        # The `CallRecorded.execution` that a human may have settled, by effect id and by position.
+        self._latest_executions: dict[bytes, bytes] = {}
+        self._executions: dict[int, bytes] = {}
+        self._outcomes: dict[tuple[bytes, bytes], str] = {}  # by effect id and execution
         self._calls = 0
         # The attempt of the latest record, the run's cost before it, and whether it has a price.
         self._latest: tuple[_AttemptLog, Cost, bool] | None = None
@@ -122,6 +128,8 @@ class _TreeBuilder:
         self._catch_up(state)
         if isinstance(record, CallRecorded):
             self._summaries[state.index] = _summarize_arguments(record)
+            if record.kind == "effect":
+                self._note_effect(state, record)
             logs = self._steps[record.step : record.step + 1]
         else:
             logs = self._steps
@@ -145,6 +153,17 @@ class _TreeBuilder:
             case RolledBack():
                 attempt = self._open(state, record.suspect, FREE)
                 attempt.verdicts.append(_describe_verdict(verdict_in(record), None))
+
+    def _note_effect(self, state: RunState, record: CallRecorded) -> None:
+        if record.stage != "reused" and not record.is_performed:
+            self._latest_executions[record.id] = record.execution
+        execution = self._executions[state.index] = self._latest_executions.get(record.id, b"")
+        earlier = state.effects.get(record.id)
+        journal = state.of(record.step).journal
+        if record.is_performed and earlier is not None and journal is not None:
+            question_id = unknown_effect_question_id(record.id, earlier.position)
+            if journal.answers.get(question_id) == "yes":
+                self._outcomes[record.id, execution] = "happened"
 
     def _catch_up(self, state: RunState) -> None:
         """Charge the previous record to its attempt, and add the plan's new steps."""
@@ -188,6 +207,11 @@ class _TreeBuilder:
     def build(self, state: RunState) -> RunTree:
         """Return the tree, given the state after the last record."""
         self._catch_up(state)
+        self._outcomes |= {
+            (answer.effect.key, answer.content): answer.kind
+            for answer in state.decisions.effect_answers
+            if answer.kind in ("happened", "absent")
+        }
         steps = [self._build_step(state, log) for log in self._steps[: state.plan.size]]
         return RunTree(steps, state.plan.size - len(steps), max(0, self._calls - _MAX_CALLS))
 
@@ -251,6 +275,13 @@ class _TreeBuilder:
                 is_replayed=is_replayed,
                 child_run_id=record.name if record.kind == "run" else None,
             )
+            execution = self._executions.get(positions[entry.record], b"")
+            outcome = self._outcomes.get((record.id, execution))
+            if outcome == "happened":
+                summary = ": ".join(filter(None, ["Confirmed by a human", node.summary]))
+                node = replace(node, status="succeeded", summary=summary)
+            elif outcome == "absent" and node.status == "unknown":
+                node = replace(node, status="failed")
             yield entry.depth, details.agent, node
 
 

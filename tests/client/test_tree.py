@@ -10,6 +10,8 @@ from agentraft_ray import LLMVerifier, Pipeline, RulesVerifier, Step, StepContex
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client import TreeNode, _tree
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
+from tests.worker.effects.test_lost_replies import Bank
+from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
 
 
 def outline(node: TreeNode) -> Any:
@@ -142,3 +144,54 @@ async def test_step_of_a_later_release_is_in_the_tree() -> None:
         ("added", "committed"),
     ]
     assert transcript.status == "committed"
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_nested", "expected"),
+    [
+        ("yes", False, ("succeeded", "Confirmed by a human: 88")),
+        ("no", False, ("succeeded", "88")),
+        ("yes", True, ("succeeded", "Confirmed by a human: 88")),
+        ("no", True, ("failed", "88")),
+    ],
+)
+async def test_effect_with_a_lost_reply_shows_the_humans_answer(
+    answer: str, is_nested: bool, expected: tuple[str, str]
+) -> None:
+    settle = Bank().step()
+
+    async def order(ctx: StepContext) -> Any:
+        return await ctx.once("order", lambda: settle(ctx))
+
+    async with coordinator_for(order if is_nested else settle) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.answer(TASK.id, answer)
+        assert (await coordinator.resume(TASK.id)).success
+        [node] = (await coordinator.client.tree(TASK.id)).steps
+    while node.name != "pay":
+        node = node.children[0]
+    assert (node.status, node.summary) == expected
+
+
+async def test_confirmed_effect_stays_marked_in_a_retry() -> None:
+    settle = Bank().step()
+
+    async def pay(ctx: StepContext) -> str:
+        await settle(ctx)
+        await ctx.once("mail", len, "receipt")
+        return "paid" if ctx.attempt else "draft"
+
+    async with coordinator_for(pay, verifier=rejects_drafts()) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.answer(TASK.id, "yes")
+        assert (await coordinator.resume(TASK.id)).success
+        [step] = (await coordinator.client.tree(TASK.id)).steps
+    summaries = [[call.summary for call in attempt.children[:2]] for attempt in step.children]
+    assert summaries == [["Confirmed by a human: 88", "receipt"]] * 2
+
+
+async def test_effect_that_its_key_has_settled_is_not_shown_as_confirmed() -> None:
+    async with coordinator_for(Bank().step(keyed=True)) as coordinator:
+        assert (await coordinator.run(TASK)).success
+        [step] = (await coordinator.client.tree(TASK.id)).steps
+    assert "Confirmed" not in repr(step)

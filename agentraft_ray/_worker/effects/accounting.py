@@ -20,6 +20,7 @@ from agentraft_ray._protocol.effect_questions import (
     differing,
     earlier_effect_question,
     unknown_effect_question,
+    unknown_effect_question_id,
 )
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import FindEffect, ForgetCalls, KnownEffect
@@ -30,7 +31,6 @@ from agentraft_ray._protocol.records import (
     EffectRef,
     ListedCall,
 )
-from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
@@ -561,4 +561,4 @@ async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffe
 
 def _question_id(history: EffectHistory, ref: EffectRef) -> bytes:
     key = ref.key if ref.lineage == history.catalog.lineage else ref.id.encode()
-    return digest_of_parts(key, b"%d" % ref.position)[:16]
+    return unknown_effect_question_id(key, ref.position)
