@@ -356,7 +356,8 @@ def test_promotion_waits_for_the_replicas_that_fit(
         (tmp_path / "pear" / "loading").unlink()
         promoted.result()
     assert live == old.identity
-    assert status_of(cluster, new).replicas["running"] >= 2
+    status = status_of(cluster, new)
+    assert status.replicas.get("running", 0) >= 2, status
     until(lambda: status_of(cluster, new).replicas == {"running": 3})
     cluster.fleet.remove("busy")
 
