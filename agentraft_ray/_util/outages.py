@@ -195,6 +195,13 @@ _MODEL_CLIENTS = (
     "pydantic_ai",
     "strands.models",
 )
+# The SDKs report missing credentials with general exceptions, such as TypeError and ValueError.
+_NO_CREDENTIALS = re.compile(
+    r"missing credentials|api_key client option must be set|no api key was provided|"
+    r"could not resolve (?:authentication|(?:aws )?credentials)|missing key inputs argument|"
+    r"set the `\w+_api_key` environment variable",
+    re.IGNORECASE,
+)
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
 _GATEWAY_STATUSES = frozenset({502, 503, 504})  # The service may have acted behind a proxy.
@@ -225,6 +232,8 @@ _MAX_RETRY_AFTER_S = 24 * 3600.0
 
 def is_model_error(error: BaseException) -> bool:
     """Return True if the client of a model provider raised the exception."""
+    if _lacks_credentials(error):
+        return True
     operations = [_read(error, "operation_name")]
     if type(error).__name__ in CLIENT_ERRORS:  # These errors of botocore name no operation.
         operations += (
@@ -235,14 +244,25 @@ def is_model_error(error: BaseException) -> bool:
     )
 
 
+def _lacks_credentials(error: BaseException) -> bool:
+    """Return True if the client of a model provider has found no credentials to send."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]
+    if type(error).__name__ == "DefaultCredentialsError":  # Google's other services raise it too.
+        return any(name.startswith(("google.genai", "anthropic")) for name in modules)
+    origins = [type(error).__module__, *modules[-1:]]
+    is_from_client = any(name.startswith(_MODEL_CLIENTS) for name in origins)
+    return is_from_client and bool(_NO_CREDENTIALS.search(str(error)))
+
+
 def model_fault(error: BaseException) -> FaultKind | None:
     """Classify the exception of a model call, or return None unless the provider reported it."""
     code = _code_of(error)
     response = http_response_of(error)
     if response is None and not (code and is_model_error(error)):
-        # Anthropic's SDK reports missing credentials only when a request is made.
-        lacks_key = isinstance(error, TypeError) and "resolve authentication" in str(error)
-        return FaultKind.UNAVAILABLE if lacks_key else CLIENT_ERRORS.get(type(error).__name__)
+        is_anthropic = isinstance(error, TypeError) and "resolve authentication" in str(error)
+        if is_anthropic or _lacks_credentials(error):
+            return FaultKind.UNAVAILABLE
+        return CLIENT_ERRORS.get(type(error).__name__)
     return kind_of_response(*_describe_response(error))
 
 

@@ -188,7 +188,9 @@ class BatchExperiment:
             _log.warning(
                 "The experiment %s has already tried this version, and keeps its results. If you "
                 "have changed a limit, a data file, a variable or a notebook's other functions, "
-                "set a new Step(version=), or first remove the experiment with Batch.delete().",
+                "set a new Step(version=), or first remove the experiment with Batch.delete() or "
+                "`agentraft erase --batch %s --yes`.",
+                table.name,
                 table.name,
             )
 

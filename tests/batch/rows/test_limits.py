@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from pathlib import Path
 from typing import Any
 
 import httpx2
@@ -217,6 +219,53 @@ async def test_invalid_key_pauses_without_failing_rows() -> None:
     key = "right"
     async with coordinator_of(Step("ask", ask), store=store) as coordinator:
         assert (await batch_of(coordinator, tickets(50)).run()).succeeded == 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_call", [False, True])
+@pytest.mark.parametrize(
+    ("package", "code"),
+    [
+        ("openai", "sdk.OpenAI()"),
+        ("openai", "sdk.AzureOpenAI(api_version='1', azure_endpoint='http://127.0.0.1:1')"),
+        ("anthropic", "sdk.Anthropic().messages.create(**message)"),
+        ("anthropic", "sdk.AnthropicBedrock(aws_region='us-east-1').messages.create(**message)"),
+        ("google.genai", "sdk.Client()"),
+        ("boto3", "sdk.Session().client('bedrock-runtime', 'us-east-1').converse(modelId='m')"),
+        ("pydantic_ai", "sdk.Agent('openai:gpt-4o')"),
+    ],
+)
+async def test_missing_key_pauses_without_failing_rows(
+    package: str, code: str, is_call: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    names = {"sdk": pytest.importorskip(package)}
+    names["message"] = {"model": "m", "max_tokens": 1, "messages": []}
+    for name in [*os.environ]:
+        if name.startswith(("OPENAI_", "AZURE_", "ANTHROPIC_", "GOOGLE_", "GEMINI_", "AWS_")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    attempts = []
+
+    async def request() -> str:
+        return str(eval(code, names))
+
+    async def ask(ctx: StepContext) -> str:
+        attempts.append(ctx.attempt)
+        return await (ctx.call(request, name="request") if is_call else request())
+
+    async with coordinator_of(Step("ask", ask)) as coordinator:
+        status = await batch_of(coordinator, tickets(10), max_concurrency=1).run()
+    assert (status.state, status.pause_kind, status.failed) == ("paused", "blocked", 0)
+    assert (set(attempts), len(attempts) <= 4) == ({0}, True)
+
+
+async def test_own_error_about_credentials_fails_its_row() -> None:
+    def ask(ctx: StepContext) -> str:
+        raise ValueError("Missing credentials in the customer's form.")
+
+    async with coordinator_of(Step("ask", ask)) as coordinator:
+        assert (await batch_of(coordinator, tickets(1)).run()).failed == 1
 
 
 @pytest.mark.parametrize(
