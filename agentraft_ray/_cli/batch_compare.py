@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import json
+import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -85,11 +87,34 @@ def _loss_text(comparison: BatchComparison, points: float) -> str:
     if comparison.unlabelled:
         rows = format_count(comparison.unlabelled, "drawn row needs", "drawn rows need")
         return f"{loss} not excluded while {rows} a label."
+    if comparison.unfinished:
+        rows = format_count(comparison.unfinished, "row has", "rows have")
+        return f"{loss} not excluded while {rows} not ended."
+    return " ".join([f"{loss} not excluded.", *_explain_loss(comparison, points)])
+
+
+def _explain_loss(comparison: BatchComparison, points: float) -> Iterator[str]:
+    """Yield the bounds that allow a loss, and the ways to narrow them."""
+    fall = -100 * comparison.right_change.low
+    rise = 100 * comparison.wrong_change.high
+    if fall >= points:
+        yield f"Right outputs may have fallen by {abs(fall):.1f} points."
+    if rise >= points:
+        yield f"Wrong outputs may have risen by {rise:.1f} points, which also counts as a loss."
+    margin = 100 * comparison.unknown_share
     changes = -(comparison.right_change.value or 0), comparison.wrong_change.value or 0
-    is_labelled = comparison.labels == comparison.differing and not comparison.unfinished
-    if is_labelled and 100 * max(changes) < points:
-        return f"{loss} not excluded. Compare more rows, because all that differ have a label."
-    return f"{loss} not excluded."
+    estimate = 100 * max(changes)
+    if comparison.unknown:
+        yield f"The rows that may be gains or losses account for {margin:.1f} of these points."
+    if estimate + margin < points:
+        if comparison.labels == comparison.differing:
+            yield "Compare more rows, because all that differ have a label."
+    elif comparison.unknown and estimate < points:
+        yield (
+            "A larger sample does not reduce their share. Remove their causes, which the report "
+            "lists, or check these rows yourself and allow for them with --max-loss "
+            f"{min(100, math.floor(max(fall, rise)) + 1)}."
+        )
 
 
 def _advice(comparison: BatchComparison) -> str:
@@ -117,7 +142,8 @@ def report_options(command: Command) -> Command:
         "--max-loss",
         type=click.FloatRange(0, 100),
         metavar="POINTS",
-        help="Fail unless the 95 % interval excludes a loss of this many percentage points.",
+        help="Fail unless the 95 % intervals exclude a loss of this many percentage points: fewer "
+        "right outputs, or more wrong ones.",
     )
     @click.option(
         "--output",

@@ -12,6 +12,7 @@ import pytest
 from agentraft_ray._cli import batch_compare
 from agentraft_ray._cli.batch_compare import ComparisonReport
 from agentraft_ray._cli.output import Printer
+from agentraft_ray._util.intervals import Estimate
 from agentraft_ray.batch import BatchComparison
 from tests.batch.quality.test_compare import two_batches
 from tests.cli.conftest import CommandResult
@@ -33,6 +34,14 @@ async def test_notes_say_what_would_settle_a_loss(
     assert "Compare more rows" in notes(tied, 10)
     assert "Compare more rows" not in notes(tied, 2)  # The estimate itself is a larger loss.
     assert "Compare more rows" not in notes(replace(tied, labels=3), 10)
+
+    gain = replace(tied, right_change=Estimate(0.1, 0.0, 0.2), wrong_change=Estimate(0, -0.1, 0.05))
+    assert "not excluded. Wrong outputs may have risen by 5.0 points" in notes(gain, 2)
+    assert "not excluded. Right outputs may have fallen by" in notes(tied, 2)
+
+    unknown = notes(replace(tied, unknown=2, unknown_share=0.09), 10)
+    assert "may be gains or losses account for 9.0 of these points" in unknown
+    assert ("Compare more rows" in unknown, "with --max-loss " in unknown) == (False, True)
 
     assert "--draw" not in notes(replace(tied, basis="audit"), 10)
     assert "--draw" in notes(replace(tied, basis="audit", labels=3), 10)

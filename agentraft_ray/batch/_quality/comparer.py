@@ -20,6 +20,7 @@ from agentraft_ray.batch._planning.cache_misses import has_missed_cache
 from agentraft_ray.batch._quality.answers import differing_fields
 from agentraft_ray.batch._quality.audit_ranks import AuditRanks
 from agentraft_ray.batch._quality.comparison import (
+    EFFECTS,
     RISK,
     Basis,
     BatchComparison,
@@ -48,6 +49,8 @@ __all__ = [
     "read_output_shape",
 ]
 
+_UNFINISHED = "that had not finished when they were collected"
+_UNAUDITED = "that differ, and have run after the audit was drawn"
 _GRADED = ("right", "wrong", "no_result")
 
 
@@ -301,7 +304,7 @@ class _Tally:
         else:
             self._types = _type_text(UNKNOWN.of_all([old])), _type_text(UNKNOWN.of_all([new]))
         fields = differing_fields(old, new, None, Task(""), self._reader.grader.shape)
-        return [*fields, "(effects)"] if pair.has_other_effects else fields
+        return [*fields, EFFECTS] if pair.has_other_effects else fields
 
     def _evidence(self, draw: DifferenceDraw | None) -> _Evidence:
         """Return the best random draw. Rows that merely have an answer are not one."""
@@ -328,6 +331,21 @@ class _Tally:
         change = paired_change(*evidence.changes(grade), *sizes)
         if not self._rows:
             return Estimate(None, -1.0, 1.0)
+        share, error = self._estimate_unknown_share(evidence)
+        known = (1 - share) * (self._rows - evidence.outside) / self._rows
+        margin = self._margin(evidence)
+        value = (change.value or 0.0) * known
+        low = value - margin - math.hypot(value - change.low * known, error)
+        high = value + margin + math.hypot(change.high * known - value, error)
+        return Estimate(None if change.value is None else value, max(-1.0, low), min(1.0, high))
+
+    def _margin(self, evidence: _Evidence) -> float:
+        """Return the `BatchComparison.unknown_share`."""
+        share, _ = self._estimate_unknown_share(evidence)
+        return share + (1 - share) * evidence.unknown / (self._rows or 1)
+
+    def _estimate_unknown_share(self, evidence: _Evidence) -> tuple[float, float]:
+        """Return the share of the unknown rows that are not compared, and its sampling error."""
         count = len(self._reader.unknown)
         # A user who retries the wrong rows of an audit leaves only its right rows. The audit then
         # stands for the batch only together with the retried rows.
@@ -340,12 +358,17 @@ class _Tally:
         error = unknown.high - share if share else 0.0  # It is a sample's share, like the change.
         for omitted in self._list_omitted():
             share += (1 - share) * (omitted.rate or 0.0)
-        known = (1 - share) * (self._rows - evidence.outside) / self._rows
-        margin = share + (1 - share) * evidence.unknown / self._rows
-        value = (change.value or 0.0) * known
-        low = value - margin - math.hypot(value - change.low * known, error)
-        high = value + margin + math.hypot(change.high * known - value, error)
-        return Estimate(None if change.value is None else value, max(-1.0, low), min(1.0, high))
+        return share, error
+
+    def _count_unknown(self, evidence: _Evidence) -> Counter[str]:
+        """Count the unknown rows by reason, without those that have run again."""
+        reader = self._reader
+        reasons = Counter({_UNAUDITED: evidence.unknown})
+        if (collected := reader.old_head.collected) is not None:
+            reasons[_UNFINISHED] = collected.unfinished
+        if (origin := reader.new_head.origin) is not None:
+            reasons.update({it: origin.skipped.get(it, 0) for it in (CANCELLED, CHANGED)})
+        return reader.unknown_reasons + reasons
 
     def _list_omitted(self) -> list[Proportion]:
         """Return the shares of rows that the samples could not include, perhaps for their errors.
@@ -389,8 +412,9 @@ class _Tally:
         lost = sum(row.new == "no_result" for row in self._differing)
         origin = reader.new_head.origin
         heads = reader.old_head, reader.new_head
+        collections = (head.describe_collection(with_versions=False) for head in heads)
         positions = [(row.old_position, row.new_position) for row in evidence.counted]
-        omitted = sum(it.count for it in self._list_omitted())
+        unknown = self._count_unknown(evidence)
         return BatchComparison(
             old=self._old.summary(reader.old.name, reader.old_head),
             new=self._new.summary(reader.new.name, reader.new_head),
@@ -400,13 +424,14 @@ class _Tally:
             repaired=tuple(self._ids["repaired"]),
             broken=tuple(self._ids["broken"]),
             skipped=dict(Counter(origin.skipped if origin else {}) | reader.skipped),
-            unknown=evidence.unknown + len(reader.unknown) + omitted,
+            unknown=unknown.total() + reader.rerun,
+            unknown_share=self._margin(evidence),
             rerun=reader.rerun,
             edited=self._edited,
             reused_tools=origin.reused_tools if origin else (),
             live_rows=origin.live_rows if origin else 0,
             has_missed_cache=origin is not None and has_missed_cache(self._new.cost, self._rows),
-            collections=tuple(filter(None, (head.describe_collection() for head in heads))),
+            collections=tuple(filter(None, collections)),
             unfinished=reader.unfinished,
             pause=reader.new_head.pause_reason() if reader.unfinished else "",
             basis=evidence.basis,
@@ -419,4 +444,5 @@ class _Tally:
             ships_fewer=lost > gained and sign_test(gained, lost) < RISK,
             optimism=await explain_optimism(reader, positions, draw_field(reader)),
             _differences=self._stored,
+            _unknown_reasons=dict(unknown.most_common()),
         )

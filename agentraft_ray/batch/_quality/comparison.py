@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 __all__ = [
+    "EFFECTS",
     "RISK",
     "Basis",
     "BatchComparison",
@@ -41,6 +42,8 @@ __all__ = [
 
 Basis = Literal["all", "draw", "audit"]
 
+EFFECTS = "(effects)"
+"""The entry of `BatchComparison.fields` for the rows whose effects differ."""
 RISK = 0.05
 _MAX_LISTED = 10
 _SOURCES = {
@@ -149,7 +152,8 @@ class BatchComparison:
         new: The other batch, or the experiment.
         rows: The number of compared rows.
         differing: The rows whose outputs or effects differ, or that only one side has shipped.
-        fields: The number of rows in which each field differs, most frequent first.
+        fields: The number of rows in which each field differs, most frequent first. The key
+            "(effects)" counts the rows whose effects differ.
         repaired: The ids of all rows that are known to be right only on the new side.
         broken: The ids of all rows that are known to be right only on the old side.
         skipped: The number of rows that were not compared, by reason.
@@ -157,6 +161,8 @@ class BatchComparison:
             the `rerun` rows, skipped rows that may have been a version's errors, the unfinished
             runs of a collection, and, with the basis "audit", rows that differ and were not there
             when the audit was drawn.
+        unknown_share: The amount, from 0 to 1, by which these rows widen each side of the
+            intervals, without their sampling error.
         rerun: The number of rows that either batch has run again selectively, such as its wrong or
             failed rows. If most rows have run again, it is the number of the other rows.
         edited: The number of rows that are compared at an earlier step, because a reviewer has
@@ -170,7 +176,7 @@ class BatchComparison:
         pause: The reason why the new batch has paused before these rows, or "".
         has_missed_cache: Whether an experiment's long prompts have read little from the prompt
             cache, so that its cost per row may be too high.
-        collections: The `BatchStatus.collection` of each side that was collected.
+        collections: The `BatchStatus.collection` of each collected side, without its versions.
         basis: The random draw: "all" rows that differ, if a table answers all of them, a "draw" of
             `ComparisonAudit`, the sample of an "audit", or None.
         labels: The number of its differing rows that count.
@@ -193,6 +199,7 @@ class BatchComparison:
     broken: tuple[str, ...] = field(repr=False)
     skipped: dict[str, int]
     unknown: int
+    unknown_share: float
     rerun: int
     edited: int
     reused_tools: tuple[str, ...]
@@ -211,6 +218,7 @@ class BatchComparison:
     ships_fewer: bool
     optimism: str
     _differences: Sequence[StoredDifference] = field(repr=False, compare=False)
+    _unknown_reasons: dict[str, int] = field(repr=False, compare=False)
 
     @property
     def verdict(self) -> Literal["better", "worse", "undecided"]:
@@ -289,6 +297,9 @@ class BatchComparison:
         yield f"Verdict: {self.verdict}{optimistic}."
         rows = format_count(self.rows, "row differs", "rows differ")
         yield f"{self.differing:,} of {rows}{self._fields_text()}."
+        if count := self.fields.get(EFFECTS):
+            rows = format_count(count, "row")
+            yield f"In {rows}, the versions call different effects, or pass different arguments."
         if self.repaired or self.broken:
             yield f"Known so far: {len(self.repaired):,} repaired, {len(self.broken):,} broken."
         if self.basis is not None and self.labels:
@@ -303,8 +314,8 @@ class BatchComparison:
         yield from self._notes_on_rows()
 
     def _fields_text(self) -> str:
-        listed = itertools.islice(self.fields.items(), _MAX_LISTED)
-        text = ", ".join(f"{name}: {count:,}" for name, count in listed)
+        names = [name for name in self.fields if name != EFFECTS]
+        text = ", ".join(f"{name}: {self.fields[name]:,}" for name in names[:_MAX_LISTED])
         return f" ({text})" if text else ""
 
     def _caveats(self) -> Iterator[str]:
@@ -330,13 +341,15 @@ class BatchComparison:
             )
         if self.unknown > self.rerun:
             rows = format_count(self.unknown - self.rerun, *_UNKNOWN_ROWS)
-            yield (
-                f"{rows} the intervals. Such rows were skipped, had not finished when they were "
-                "collected, or have run after the audit was drawn."
+            reasons = "; ".join(
+                f"the rows {reason} ({count:,})" for reason, count in self._unknown_reasons.items()
             )
+            yield f"{rows} the intervals: {reasons}."
         for side in (self.old, self.new):
-            if len(side.versions) > 1:
-                yield f"The rows of {side.name} are from {len(side.versions)} versions."
+            # A run that has continued under a later release has both versions.
+            versions = {version for joined in side.versions for version in joined.split("+")}
+            if len(versions) > 1:
+                yield f"The compared rows of {side.name} are from {len(versions)} versions."
 
     def _notes_on_rows(self) -> Iterator[str]:
         yield from self.collections

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import contextlib
+from dataclasses import dataclass, field
 
-from agentraft_ray._protocol.command_types import Answer, Deny, Edit, Pick, SentBack
+from agentraft_ray._protocol.command_types import Answer, Approve, Deny, Edit, Pick, SentBack
 from agentraft_ray._protocol.effect_questions import is_about_outcome
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._protocol.records import (
     HUMAN,
+    ActionKey,
+    AttemptRejected,
     CallRecorded,
     Certificate,
     CommandTaken,
@@ -19,6 +22,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     StepCommitted,
+    WaitCause,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, OwnOutput, RightAnswer
@@ -27,7 +31,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["OwnSteps", "is_untouched", "read_own_output"]
+__all__ = ["OwnSteps", "Questions", "is_untouched", "read_first_result", "read_own_output"]
 
 _IN_REVIEW = OwnOutput("in_review")
 _FAILED = OwnOutput("failed")
@@ -46,7 +50,8 @@ async def read_own_output(client: Client, table: BatchTable, entry: Entry) -> Ow
     if is_untouched(entry):
         if entry.status == "failed":
             return _IN_REVIEW if entry.is_undecided else _FAILED
-        if entry.status == "waiting" and entry.finding:
+        # The finding of a row that waits for an answer may be about an earlier attempt.
+        if entry.status == "waiting" and entry.finding and entry.cause_kind != "answer":
             return _IN_REVIEW
         if entry.status == "succeeded" and entry.output is not None:
             return OwnOutput("shipped", entry.output)
@@ -54,6 +59,19 @@ async def read_own_output(client: Client, table: BatchTable, entry: Entry) -> Ow
         return await _from_log(client, table.run_id(entry))
     except (RunExpired, RunNotFound):
         return _UNKNOWN
+
+
+async def read_first_result(client: Client, run_id: str) -> bytes | None:
+    """Return the result of a run before any correction, or None if its log has none."""
+    with contextlib.suppress(RunExpired, RunNotFound):
+        results = [
+            (record.output, state.index)
+            async for state, record in client.logs.replay(run_id)
+            if isinstance(record, StepCommitted) and record.certificate.step == state.plan.size - 1
+        ]
+        if results:
+            return await payload_data(client.logs, run_id, *results[0])
+    return None
 
 
 async def _from_log(client: Client, run_id: str) -> OwnOutput:
@@ -80,7 +98,8 @@ async def _without_output(client: Client, state: RunState, *, is_decided: bool) 
         return _IN_REVIEW
     if any(wait.kind == "answer" for wait in parked):
         for wait in await client.waits(state.run_id):
-            if wait.about == "question" and not is_about_outcome(wait.cause, wait.options):
+            is_routine = wait.cause == "approval" or is_about_outcome(wait.cause, wait.options)
+            if wait.about == "question" and not is_routine:
                 return _IN_REVIEW
     return _UNKNOWN
 
@@ -93,6 +112,28 @@ async def _read(client: Client, run_id: str) -> tuple[_Reader, RunState]:
     return reader, state
 
 
+@dataclass
+class Questions:
+    """The kinds of questions in a run. The approval of a start or of a tool is one kind.
+
+    Attributes:
+        asked: The kinds that the run has asked.
+        answered: The kinds with an answer that an experiment would not give.
+        is_unrepeatable: Whether the run has needed a judgment that no experiment would need: on
+            its earlier effects after an interruption, or on a call that a human had refused.
+    """
+
+    asked: set[WaitCause] = field(default_factory=set)
+    answered: set[WaitCause] = field(default_factory=set)
+    is_unrepeatable: bool = False
+
+    def update(self, other: Questions) -> None:
+        """Add the questions of another run."""
+        self.asked |= other.asked
+        self.answered |= other.answered
+        self.is_unrepeatable |= other.is_unrepeatable
+
+
 @dataclass(frozen=True)
 class OwnSteps:
     """The outputs of a run's steps up to a reviewer's first edit or rejection.
@@ -101,8 +142,7 @@ class OwnSteps:
         outputs: The outputs that had passed by then, by the position of their step.
         changed: The position of the step that the reviewer has changed, or None.
         needs_human: Whether the run had already needed a human's judgment.
-        has_asked: Whether a step of the run or of a descendant has asked a question.
-        is_answered: Whether a human has answered such a question.
+        questions: The questions of the run and of its descendants.
     """
 
     client: Client
@@ -110,8 +150,7 @@ class OwnSteps:
     outputs: dict[int, Payload]
     changed: int | None
     needs_human: bool
-    has_asked: bool
-    is_answered: bool
+    questions: Questions
 
     @classmethod
     async def read(cls, client: Client, run_id: str) -> OwnSteps:
@@ -121,18 +160,15 @@ class OwnSteps:
             return await cls.read(client, state.forked_from[0])
         changed, outputs, needs_human = reader.first_change or (None, *reader.snapshot())
         needs_human |= changed is not None and changed not in outputs  # The step has failed.
-        has_asked = reader.has_asked
-        is_answered = reader.is_answered
         if changed is None:
             needs_human |= await _without_output(client, state, is_decided=False) == _IN_REVIEW
-            for started in state.started_children.values():
-                record = await client.logs.record(run_id, started.position)
-                assert isinstance(record, CallRecorded)
-                child = await cls.read(client, record.name)
-                needs_human |= child.needs_human
-                has_asked |= child.has_asked
-                is_answered |= child.is_answered
-        return cls(client, state, outputs, changed, needs_human, has_asked, is_answered)
+        for started in state.started_children.values():
+            record = await client.logs.record(run_id, started.position)
+            assert isinstance(record, CallRecorded)
+            child = await cls.read(client, record.name)
+            needs_human |= changed is None and child.needs_human
+            reader.questions.update(child.questions)
+        return cls(client, state, outputs, changed, needs_human, reader.questions)
 
     async def output(self, step: int) -> bytes | None:
         """Return the encoded output of a step, or None if none has passed."""
@@ -160,8 +196,6 @@ class _Reader:
         decided: The steps whose outputs a human has changed. Their later records are ignored.
         protected: The steps whose outputs have waited to protect a human's value.
         needs_human: Whether the run could not have continued without a human's judgment.
-        has_asked: Whether a step has asked a question of its own.
-        is_answered: Whether a human has answered such a question.
         has_copies: Whether an earlier decision has accepted an equal output.
         has_kept_edit: Whether a fork starts with a human's value, without the output before it.
         first_change: The first step that a human has changed, with the `snapshot` at that time.
@@ -173,8 +207,9 @@ class _Reader:
         self.decided: set[int] = set()
         self.protected: set[int] = set()
         self.needs_human = False
-        self.has_asked = False
-        self.is_answered = False
+        self.questions = Questions()
+        self._refused: list[ActionKey] = []
+        self._has_rejection = False
         self.is_sent_back = False
         self.has_copies = False
         self.has_kept_edit = False
@@ -208,25 +243,49 @@ class _Reader:
                 verdict is not None and verdict.step not in self.decided
             ):
                 self._take_verdict(state, verdict, record.output)
-            case CallRecorded(question=Question(cause="question")):
-                self.has_asked = True
+            case CallRecorded(question=Question() as question):
+                self._take_question(question)
+            case AttemptRejected():
+                self._has_rejection = True
             case RolledBack():
+                self._has_rejection = True
                 if record.certificate.verifier.startswith(HUMAN):
                     self._note_change(record.suspect)
                 for step in {step for step, _ in record.removed} - self.decided:
                     self.outputs.pop(step, None)
                     self.has_passed.pop(step, None)
 
+    def _take_question(self, question: Question) -> None:
+        if question.cause != "unknown_effect":
+            self.questions.asked.add(question.cause)
+        elif not is_about_outcome(question.cause, question.options):
+            # Only after a rejection is it the version's own fault that a step has run again.
+            self.questions.is_unrepeatable |= not self._has_rejection
+
+    def _take_answer(self, question: Question, answer: Answer) -> None:
+        if answer.is_default:
+            return
+        if is_about_outcome(question.cause, question.options):
+            return  # No version is at fault, and an experiment can never lose a reply.
+        allows_call = question.action is not None and answer.text == "yes"
+        self.needs_human |= not allows_call
+        # An experiment approves any tool, but passes a guard's rule only for an equal call.
+        if not (allows_call and question.cause == "approval"):
+            self.questions.answered.add(question.cause)
+        if allows_call and question.cause != "approval":
+            self.questions.is_unrepeatable |= question.action in self._refused
+        elif question.action is not None and not allows_call:
+            self._refused.append(question.action)
+
     def _take_command(self, state: RunState, record: CommandTaken) -> None:
         command = record.command
+        if isinstance(command, Approve | Deny) and state.needs_start_approval(record.step):
+            self.questions.asked.add("approval")
+            if isinstance(command, Deny):
+                self.questions.answered.add("approval")
         if isinstance(command, Answer):
-            question = state.of(record.step).questions.get(command.question)
-            if question is not None and is_about_outcome(question.cause, question.options):
-                return  # No version is at fault, and an experiment can never lose a reply.
-            is_approval = question is not None and question.cause == "approval"
-            self.needs_human |= not (command.is_default or (is_approval and command.text == "yes"))
-            is_own = question is not None and question.cause == "question"
-            self.is_answered |= is_own and not command.is_default
+            questions = state.of(record.step).questions
+            self._take_answer(questions.get(command.question) or Question(""), command)
         elif isinstance(command, SentBack):
             self.is_sent_back = True
         elif isinstance(command, Deny | Edit | Pick):

@@ -18,7 +18,12 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.experiments import stop_in
 from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.grading import UNGRADABLE, Grader
-from agentraft_ray.batch._quality.own_outputs import OwnSteps, is_untouched, read_own_output
+from agentraft_ray.batch._quality.own_outputs import (
+    OwnSteps,
+    Questions,
+    is_untouched,
+    read_own_output,
+)
 from agentraft_ray.batch._reading.dropped_columns import encode_cells, read_stored_tasks
 from agentraft_ray.batch._reading.input import is_content_id
 from agentraft_ray.batch._rows.reruns import Reruns
@@ -44,7 +49,7 @@ SAME_VERSION = "that already have this version"
 
 _EXPIRED = "whose log has expired"
 _EDITED = "that a reviewer has changed at a step that cannot be compared"
-_ASKED = "whose result depends on the answer to a question"
+_ASKED = "whose result depends on a human's answer or refusal"
 _UNTRIED = "that a reviewer has changed, and that went wrong without that change"
 # This many rows are sorted together. A larger window needs more temporary space, but reads the
 # pages of batches with different orders less often.
@@ -150,6 +155,7 @@ class PairReader:
         skipped: The number of common rows that cannot be compared, by reason.
         unknown: The old and new positions of the rows that may be gains or losses. These are the
             `rerun` rows, and the skipped rows whose missing outcome may be the fault of a version.
+        unknown_reasons: The number of those skipped rows, by reason.
         rerun: The number of common rows that either batch has run again selectively.
         unfinished: The number of common rows that have yet to end in either batch.
     """
@@ -163,6 +169,7 @@ class PairReader:
     compiled: CompiledPipeline | None
     skipped: Counter[str] = field(default_factory=Counter)
     unknown: list[tuple[int, int]] = field(default_factory=list)
+    unknown_reasons: Counter[str] = field(default_factory=Counter)
     rerun: int = 0
     unfinished: int = 0
 
@@ -182,6 +189,7 @@ class PairReader:
         """Yield the comparable rows. Each batch is read in its own order."""
         self.skipped.clear()
         self.unknown.clear()
+        self.unknown_reasons.clear()
         self.rerun = 0
         self.unfinished = 0
         origin = self.new_head.origin
@@ -272,29 +280,31 @@ class PairReader:
             if not (_is_present(old.entry) and _is_present(new.entry)):
                 continue
             is_unknown = False
-            if problem := self._input_problem(old, new):
-                self.skipped[problem] += 1
-                is_unknown = problem == CHANGED  # A user may have corrected the wrong rows.
+            if reason := self._input_problem(old, new):
+                is_unknown = reason == CHANGED  # A user may have corrected the wrong rows.
             elif old_reruns.is_selected(old.entry) or new_reruns.is_selected(new.entry):
                 self.rerun += 1
                 is_unknown = True
             elif reason := self._reason_to_skip(old.entry, new.entry):
-                self.skipped[reason] += 1
                 is_unknown = _is_stopped(old.entry) != _is_stopped(new.entry)
             elif old.own is None or new.own is None:
                 self.unfinished += 1
             else:
                 sides = Pair(Side(old.entry, old.own), Side(new.entry, new.own))
                 if isinstance(pair := await self._rewind_to_first_edit(sides), str):
-                    self.skipped[pair] += 1
+                    reason = pair
                     is_unknown = True
                 elif "unknown" in (pair.old.own.status, pair.new.own.status):
-                    self.skipped[NO_OUTCOME] += 1
+                    reason = NO_OUTCOME
                     is_unknown = pair.old.own.status != pair.new.own.status
                 else:
                     pairs.append(pair)
+            if reason:
+                self.skipped[reason] += 1
             if is_unknown:
                 self.unknown.append((old.entry.position, new.entry.position))
+                if reason:
+                    self.unknown_reasons[reason] += 1
         return pairs
 
     async def _rewind_to_first_edit(self, pair: Pair) -> Pair | str:
@@ -304,7 +314,10 @@ class PairReader:
         """
         may_be_edited = any(map(_may_be_edited, pair))
         # An entry does not show the answers in child runs, which an experiment lacks.
-        if not (may_be_edited or (is_experiment(self.new.name) and pair.differs)):
+        is_touched = not all(is_untouched(side.entry) for side in pair)
+        may_be_answered = is_touched or is_experiment(self.new.name)
+        differs = pair.differs or pair.old.own.status != pair.new.own.status
+        if not (may_be_edited or (may_be_answered and differs)):
             return pair
         try:
             runs = [
@@ -313,7 +326,7 @@ class PairReader:
             ]
         except (RunExpired, RunNotFound):
             return _EDITED if may_be_edited else pair
-        if all(run.has_asked for run in runs) and any(run.is_answered for run in runs):
+        if _depends_on_answer(*(run.questions for run in runs)):
             return _ASKED
         changes = []
         for side, run in zip(pair, runs, strict=True):
@@ -440,6 +453,13 @@ class PairReader:
             )
         except UNGRADABLE:
             return "unmeasured"
+
+
+def _depends_on_answer(old: Questions, new: Questions) -> bool:
+    """Return True if a difference may come from a human's answer, and not from the versions."""
+    if old.is_unrepeatable or new.is_unrepeatable:
+        return True
+    return bool(old.asked & new.asked & (old.answered | new.answered))
 
 
 def _may_be_edited(side: Side) -> bool:

@@ -28,6 +28,7 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 __all__ = ["RecordedCalls"]
 
 _MAX_BYTES = 256 * 1024  # For the receipts of one row, and again for its tools' results.
+_PASSES = ("pass", "approved")
 
 
 class _Call(NamedTuple):
@@ -85,7 +86,7 @@ class RecordedCalls:
                 if size <= _MAX_BYTES:
                     name = call.details.name
                     data = await self._read_payload(call, record.output)
-                    rules = tuple(it.rule for it in call.verdicts if it.outcome == "pass")
+                    rules = tuple(it.rule for it in call.verdicts if it.outcome in _PASSES)
                     receipts[name, record.arguments] = Receipt(name, record.arguments, data, rules)
         return tuple(receipts.values())
 

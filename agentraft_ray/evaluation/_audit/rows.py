@@ -16,7 +16,11 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._quality.own_outputs import is_untouched, read_own_output
+from agentraft_ray.batch._quality.own_outputs import (
+    is_untouched,
+    read_first_result,
+    read_own_output,
+)
 from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.checkpoint._batches.right_answers import PROTECTS_VALUE, RightAnswer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -133,6 +137,8 @@ class AuditReader:
         if answer is not None and (answer.source, answer.version) == ("review", entry.version):
             is_labelled = False
         is_repaired = entry.status == "succeeded" and (is_labelled or (old and old.is_corrected))
+        if is_repaired and own.status == "in_review":  # A human has helped to reach the result.
+            return await read_first_result(self.client, self.table.run_id(entry))
         return own.data if is_repaired or own.status == PROTECTS_VALUE else None
 
     async def decision(self, row: AuditRow, by: str, *, is_right: bool | None) -> HumanDecision:

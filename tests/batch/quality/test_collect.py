@@ -253,6 +253,9 @@ async def test_versions_are_reported() -> None:
         week = await collect(new)
         status = await week.status()
         versions = {row.id: row.pipeline_version for row in await week.rows()}
+        async with service.release("3") as newest:
+            text = str(await newest.batch(name=week.name).aio.experiment(confirm=True))
+    assert text.count(" versions") == text.count("are from 2 versions") == 1
     assert versions == {"t0": old.compiled.version, "t1": new.compiled.version}
     assert "2 versions" in status.collection
     assert status.stale == 0
