@@ -32,6 +32,7 @@ from benchmarks.self_check import gpu_node
 _NAME = "self-check"
 _INSTRUCT: EngineOptions = {"gpus": 0.5, "max_prompt_tokens": 1_024, "max_lora_rank": 16}
 _TOLERANCE, _TOLERANCE_WITH_16_BITS = 0.001, 0.05
+_MAX_ERROR_SHARE = 0.25  # Of the largest change that training has made to a score.
 _WAIT_S = 1_800  # This includes the start of a new node.
 _CONCURRENT_RUNS = 4
 _CONCURRENT_VERDICTS = 64
@@ -100,11 +101,18 @@ class SelfCheck:
         adapter = VLLMVerifier(address, pass_threshold=0, **_INSTRUCT)
         with self._timed("start of the adapter's server"):
             self._fleet.deploy(_NAME, adapter)
-        tolerance = self._compare("adapter", adapter, trained)
+        error = self._compare("adapter", adapter, trained)
         base = adapter.engines()[0].model
         untrained = VLLMVerifier(base, pass_threshold=0, **_INSTRUCT)
-        if _difference(_test_verdicts(untrained), trained) <= 2 * tolerance:
+        learned = _difference(_test_verdicts(untrained), trained)
+        if learned <= 2 * _TOLERANCE:
             raise CheckFailed("The adapter's scores must differ from those of its base.")
+        # With 16 bits, even the base may be within the tolerance.
+        if error > _MAX_ERROR_SHARE * learned:
+            raise CheckFailed(
+                f"The served adapter is not the trained one: a score differs by {error:.2g}, and "
+                f"those of its base by at most {learned:.2g}."
+            )
         self._measure("adapter", adapter)
         self._generate(base)
 
@@ -140,7 +148,7 @@ class SelfCheck:
         self._note("servers", f"{sum(it.gpus for it in models):g} GPUs on {', '.join(nodes)}")
 
     def _compare(self, name: str, verifier: Verifier, trained: Sequence[float]) -> float:
-        """Check that the served scores are the trainer's, and return the tolerance."""
+        """Check that the served scores are the trainer's, and return the largest difference."""
         verdicts = _test_verdicts(verifier)
         engine, difference = verdicts[0].prompt.partition("@")[2], _difference(verdicts, trained)
         self.has_real_gpu &= "-cpu-" not in engine
@@ -150,7 +158,7 @@ class SelfCheck:
             raise CheckFailed(
                 f"The served {name} is not the trained one: a score differs by {difference:.2g}."
             )
-        return tolerance
+        return difference
 
     def _measure(self, name: str, verifier: Verifier) -> None:
         def servers() -> list[ServerStatus]:
