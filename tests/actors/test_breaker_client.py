@@ -289,7 +289,6 @@ async def test_close_sends_the_last_outcomes(cluster: Cluster, one: Coordinator)
     assert (await cluster.actor.stats())["outcomes"] == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_at_most_one_probe_runs_despite_restarts_and_lost_replies(
     cluster: Cluster, one: Coordinator, two: Coordinator, seed: int

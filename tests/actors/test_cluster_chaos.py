@@ -75,7 +75,6 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_invariants_hold_under_kills_losses_and_delays(start: Start, seed: int) -> None:
     chance = random.Random(seed)

@@ -6,8 +6,6 @@ import asyncio
 import threading
 import time
 
-import pytest
-
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import Pong, decode
 
@@ -35,7 +33,6 @@ async def pinged(actor: ControlledActor) -> Pong:
     return decode(await actor.ping(), Pong)
 
 
-@pytest.mark.slow
 async def test_ping_reports_lag_while_work_loop_is_blocked() -> None:
     actor, release = Worker(), threading.Event()
     assert (await pinged(actor)).lag_s == 0.0

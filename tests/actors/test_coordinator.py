@@ -545,7 +545,6 @@ async def test_verifier_fault_suspends_run_and_is_retried(start: Start, is_long:
     await cluster.check("run")
 
 
-@pytest.mark.slow
 async def test_runs_wait_for_open_breaker_and_then_finish(start: Start) -> None:
     cluster = await start()
     broken = {"is": True}
@@ -621,7 +620,6 @@ async def test_runs_waiting_for_humans_do_not_use_capacity(start: Start) -> None
     await cluster.check("plain", *[f"asks{n}" for n in range(5)])
 
 
-@pytest.mark.slow
 async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
     now = {"s": 0.0}
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))

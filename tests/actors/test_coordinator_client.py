@@ -332,7 +332,6 @@ pool.submit(work)
 """
 
 
-@pytest.mark.slow
 def test_open_cluster_is_closed_at_exit_after_threads_end() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False

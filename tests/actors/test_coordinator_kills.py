@@ -136,7 +136,6 @@ async def test_restarted_coordinator_resumes_runs_without_client(
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
 async def test_coordinator_crash_around_write_loses_nothing(
@@ -161,7 +160,6 @@ async def test_coordinator_crash_around_write_loses_nothing(
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["submit", "channel", "register"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_run_survives_lost_client_messages(
@@ -177,7 +175,6 @@ async def test_run_survives_lost_client_messages(
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["submit", "channel"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_run_survives_coordinator_crash_during_client_call(
@@ -263,7 +260,6 @@ async def test_verification_is_retried_after_verifier_crash(cluster: LocalCluste
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_append_is_written_once_when_connection_breaks(
     cluster: LocalCluster, when: str
@@ -321,7 +317,6 @@ async def test_run_survives_breaker_actor_crash(cluster: LocalCluster) -> None:
     await cluster.check("run")
 
 
-@pytest.mark.slow
 async def test_peer_takes_over_from_unresponsive_coordinator(start: Start) -> None:
     cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
@@ -371,7 +366,6 @@ async def test_replaced_coordinator_exits_after_hang(start: Start) -> None:
     await cluster.check("run", strict=False)
 
 
-@pytest.mark.slow
 async def test_store_actor_outage_causes_no_takeovers(
     start: Start,
 ) -> None:
@@ -396,7 +390,6 @@ async def test_store_actor_outage_causes_no_takeovers(
     await cluster.check(*runs)
 
 
-@pytest.mark.slow
 async def test_first_coordinator_to_renew_after_an_outage_waits_for_the_others(
     start: Start,
 ) -> None:
@@ -417,7 +410,6 @@ async def test_first_coordinator_to_renew_after_an_outage_waits_for_the_others(
     assert sum(isinstance(record, OwnerClaimed) for record, _ in await cluster.records("run")) == 1
 
 
-@pytest.mark.slow
 async def test_adopted_runs_survive_crash_of_new_owner(
     start: Start,
 ) -> None:
@@ -441,7 +433,6 @@ async def test_adopted_runs_survive_crash_of_new_owner(
     await cluster.check("run", strict=False)
 
 
-@pytest.mark.slow
 async def test_runs_of_lost_cluster_resume_after_lease_expires(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -474,7 +465,6 @@ async def test_runs_of_lost_cluster_resume_after_lease_expires(
     await successor.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_lease_alive", [False, True])
 async def test_only_runs_of_the_given_pipelines_are_adopted(
     start: Start, is_lease_alive: bool
@@ -506,7 +496,6 @@ async def test_only_runs_of_the_given_pipelines_are_adopted(
     assert not actor.manager.holds("foreign")
 
 
-@pytest.mark.slow
 async def test_other_cluster_does_not_steal_runs_during_restart(
     start: Start,
 ) -> None:
@@ -529,7 +518,6 @@ async def test_other_cluster_does_not_steal_runs_during_restart(
     await living.check("run")
 
 
-@pytest.mark.slow
 async def test_queued_step_of_dead_coordinator_does_not_run_late(
     start: Start,
 ) -> None:

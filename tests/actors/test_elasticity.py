@@ -22,7 +22,6 @@ async def use(cluster: LocalCluster, workers: list[str]) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["workers", "coordinators"])
 @pytest.mark.parametrize("during", ["effect", "rule"])
 async def test_evacuation_stops_a_step_between_effects(
@@ -68,7 +67,6 @@ async def test_evacuation_stops_a_step_between_effects(
     assert paid == ["first", "second"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("cpu", "started"), [(1.0, 16), (0.0, 30)], ids=["computing", "waiting"])
 async def test_backlog_of_a_busy_worker_stays_movable(
     start: Start, cpu: float, started: int
@@ -95,7 +93,6 @@ async def test_backlog_of_a_busy_worker_stays_movable(
     assert worker._statistics()["running"] == started
 
 
-@pytest.mark.slow
 async def test_added_coordinator_follows_a_run_without_repeating_it(start: Start) -> None:
     cluster, proceed = await start(coordinators=2), asyncio.Event()
     earlier, later = await cluster.client(), await cluster.client()

@@ -28,7 +28,6 @@ SCENARIOS = [
 ]
 
 
-@pytest.mark.slow
 async def test_cluster_trials_match_single_process_outcomes(
     cluster: LocalCluster,
 ) -> None:

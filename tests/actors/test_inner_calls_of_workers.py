@@ -55,7 +55,6 @@ class Agent:
         assert self.executed == [*map(str, range(CALLS)), "pay"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "victim",
     [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR],
@@ -78,7 +77,6 @@ async def test_crash_between_calls_repeats_no_call(
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_lost_call_record_is_resent_and_stored_once(cluster: LocalCluster, when: str) -> None:
     agent = Agent(holds=False)
@@ -97,7 +95,6 @@ async def test_lost_call_record_is_resent_and_stored_once(cluster: LocalCluster,
     await cluster.check("run")
 
 
-@pytest.mark.slow
 async def test_stalled_worker_runs_no_effect_after_step_moves(
     cluster: LocalCluster,
 ) -> None:
@@ -175,7 +172,6 @@ async def test_question_frees_worker_and_answer_repeats_no_call(start: Start) ->
     await cluster.check("run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_equal_effect_on_another_worker_is_awaited(start: Start, is_killed: bool) -> None:
     cluster = await start(workers=2, slots=1)

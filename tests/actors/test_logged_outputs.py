@@ -199,7 +199,6 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
     await real.close()
 
 
-@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("size", [1, 5_000], ids=["inline", "blobs"])

@@ -34,7 +34,6 @@ class Provider:
         return "An answer."
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_runs_wait_out_provider_outage_and_each_pays_for_one_call(
     start: Start, is_killed: bool

@@ -209,7 +209,6 @@ async def test_peer_is_reusable_after_load_failure() -> None:
         await until(lambda: 2 in seen.replies, "the next request gets a reply")
 
 
-@pytest.mark.slow
 async def test_requests_of_hung_peer_are_reported_lost() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02) as (pool, seen):

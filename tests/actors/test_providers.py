@@ -60,7 +60,6 @@ def models(model: ModelServer) -> Counter[str]:
     return Counter(asked.model for asked in model.requests)
 
 
-@pytest.mark.slow
 async def test_retry_after_applies_to_all_verifiers(start: Start, model: ModelServer) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
@@ -83,7 +82,6 @@ async def test_retry_after_applies_to_all_verifiers(start: Start, model: ModelSe
     assert any(isinstance(record, OutputProposed) for record in records)
 
 
-@pytest.mark.slow
 async def test_waiting_runs_resume_after_one_probe_request(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +140,6 @@ async def test_run_reports_waiting_when_verifier_stays_rate_limited(
     assert result.status == status
 
 
-@pytest.mark.slow
 async def test_failing_provider_opens_only_its_own_breaker(
     start: Start, model: ModelServer
 ) -> None:
@@ -175,7 +172,6 @@ async def test_failing_provider_opens_only_its_own_breaker(
     await cluster.check(*(f"ill{n}" for n in range(20)))
 
 
-@pytest.mark.slow
 async def test_slow_provider_does_not_block_other_verdicts(
     start: Start, model: ModelServer
 ) -> None:
@@ -209,7 +205,6 @@ async def test_slow_provider_does_not_block_other_verdicts(
         assert (await client.result(run)).success
 
 
-@pytest.mark.slow
 async def test_open_provider_breaker_survives_actor_crashes(
     start: Start, model: ModelServer
 ) -> None:
@@ -228,7 +223,6 @@ async def test_open_provider_breaker_survives_actor_crashes(
     assert len(model.requests) == 1  # A restarted verifier checks the breaker before the provider.
 
 
-@pytest.mark.slow
 async def test_breaker_recovers_when_probing_verifier_dies(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

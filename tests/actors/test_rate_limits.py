@@ -44,7 +44,6 @@ def waiting(cluster: LocalCluster) -> int:
     return sum(map(len, cluster.actor(names.breaker(cluster.name))._limiter._queues.values()))
 
 
-@pytest.mark.slow
 async def test_workers_and_verifiers_share_a_limit(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -117,7 +116,6 @@ async def test_slots_stay_taken_when_the_breaker_actor_restarts(
     assert (service.most, len(service.served)) == (2, 6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["worker", "coordinator"])
 async def test_other_runs_get_worker_slots_before_queued_batch_rows(
     start: Start, queue: str

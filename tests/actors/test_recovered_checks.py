@@ -15,8 +15,6 @@ from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import pipeline_of_run
 from agentraft_ray.errors import FingerprintMismatch
 
-pytestmark = pytest.mark.slow
-
 
 def at_most(output: int, limit: int) -> bool:
     return output <= limit

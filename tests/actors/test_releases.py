@@ -19,7 +19,7 @@ from agentraft_ray.verifier import LLMVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import Client
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 
 def define_release(

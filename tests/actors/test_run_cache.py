@@ -52,7 +52,6 @@ def test_rollback_discards_cached_outputs() -> None:
     assert (cached.committed, cached.task) == ({}, TASK)
 
 
-@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -448,7 +448,6 @@ async def own_server() -> AsyncIterator[TestServer]:
         yield started
 
 
-@pytest.mark.slow
 async def test_runs_survive_long_store_outage(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2, lease_ttl_s=2.0)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
@@ -470,7 +469,6 @@ async def test_runs_survive_long_store_outage(start: Start, own_server: TestServ
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-@pytest.mark.slow
 async def test_runs_survive_store_that_stays_full(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
@@ -493,7 +491,6 @@ async def test_runs_survive_store_that_stays_full(start: Start, own_server: Test
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-@pytest.mark.slow
 async def test_row_of_a_batch_keeps_its_output_while_the_store_is_full(
     start: Start, own_server: TestServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -511,7 +508,6 @@ async def test_row_of_a_batch_keeps_its_output_while_the_store_is_full(
     assert cluster.tally.count("a") == 1
 
 
-@pytest.mark.slow
 async def test_coordinator_waits_for_full_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:
@@ -528,7 +524,6 @@ async def test_coordinator_waits_for_full_store_at_startup(
     await cluster.check("run")
 
 
-@pytest.mark.slow
 async def test_coordinator_waits_for_unavailable_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:
@@ -568,7 +563,6 @@ async def test_run_whose_log_lost_records_waits_for_operator(
     await cluster.check("run", strict=False)
 
 
-@pytest.mark.slow
 async def test_corrupted_log_does_not_block_recovery_of_other_runs(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
@@ -710,7 +704,6 @@ async def _rewind(
 # --- Draining, silent clients and late leases ---
 
 
-@pytest.mark.slow
 async def test_another_cluster_resumes_runs_of_drained_coordinator(
     start: Start, spec: StoreSpec
 ) -> None:
@@ -926,7 +919,6 @@ async def test_no_step_starts_if_run_is_taken_over_during_creation(
 # --- Unloaded runs and notices ---
 
 
-@pytest.mark.slow
 async def test_unloaded_run_notifies_its_subscribers(cluster: LocalCluster) -> None:
     client, actor = await cluster.client(), cluster.actor(COORDINATOR)
     compiled = client.host([quick("a", needs_approval=True)])

@@ -634,7 +634,6 @@ def test_documentation_names_every_setting(owner: Any) -> None:
     assert public - set(documented) == set()
 
 
-@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("mode", ["process", "cluster"])
 @entries(Runs)
@@ -657,7 +656,6 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., DeploymentSpec]
     return lambda **given: build_spec(create_settings(**given))
 
 
-@pytest.mark.slow
 @entries(Reaches)
 async def test_cluster_setting_reaches_the_component_that_uses_it(
     name: str, entry: Reaches, deployment: Callable[..., DeploymentSpec]
@@ -681,7 +679,6 @@ def sources_in(file: str) -> dict[str, str]:
     }
 
 
-@pytest.mark.slow
 @entries(ShownBy)
 def test_setting_is_used_by_the_test_listed_for_it(name: str, entry: ShownBy) -> None:
     assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])

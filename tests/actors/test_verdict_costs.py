@@ -49,7 +49,6 @@ def answer(reply: Any) -> VerdictReturned:
     return reply
 
 
-@pytest.mark.slow
 async def test_verifier_actor_makes_no_model_call_beyond_its_budget() -> None:
     model = Model()
     here = await actor(judge(model))
@@ -65,7 +64,6 @@ async def test_verifier_actor_makes_no_model_call_beyond_its_budget() -> None:
     )
 
 
-@pytest.mark.slow
 async def test_cancelled_or_timed_out_verdict_reports_its_cost() -> None:
     class Deaf(Model):
         """A model that never responds and ignores cancellation."""
@@ -134,7 +132,6 @@ async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) 
     assert (await client.run(hosted, "sure")).success
 
 
-@pytest.mark.slow
 @server
 async def test_cluster_run_starts_no_verdict_beyond_budget(
     cluster: LocalCluster,

@@ -67,7 +67,6 @@ def test_path_cannot_name_a_function_of_another_package(library: str) -> None:
         load_pipeline("installed_shop.prompts:step", f"{library}:check")
 
 
-@pytest.mark.slow
 def test_program_can_send_a_check_of_another_package_to_its_cluster() -> None:
     module = importlib.import_module("installed_shop.functions")
     definition = build_definition("installed_shop.functions:step", module.check, RunSettings())

@@ -310,7 +310,6 @@ async def test_async_and_sync_steps_time_out() -> None:
         await until(lambda: client.actor._statistics()["overdue_threads"] == 0, "the thread ends")
 
 
-@pytest.mark.slow
 async def test_waiting_for_thread_does_not_count_toward_timeout() -> None:
     async with running_worker(
         compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)

@@ -21,7 +21,6 @@ from tests.browser.conftest import Page, Threaded
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
 from tests.serve.served import READER, TOKENS
 
-pytestmark = pytest.mark.slow
 FIRST_ROW_IS = "return document.querySelector('.rows tbody tr')?.dataset.position === arguments[0]"
 CONFIRM = "dialog button[type=submit]"
 

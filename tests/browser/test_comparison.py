@@ -13,7 +13,6 @@ from tests.batch.quality.test_compare_edits import Chain
 from tests.browser.conftest import Page, Threaded
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
 
-pytestmark = pytest.mark.slow
 NEXT_ROW = """const row = document.querySelector('[data-row]')?.dataset.row;
 return row !== arguments[0] && row"""
 TEXTS_OF = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"

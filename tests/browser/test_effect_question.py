@@ -14,8 +14,6 @@ from tests.browser.conftest import Page, Threaded
 from tests.browser.test_inbox import open_inbox, press, shown
 from tests.engine.payable import Bank, book
 
-pytestmark = pytest.mark.slow
-
 BANK = Bank()
 
 

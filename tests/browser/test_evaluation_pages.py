@@ -22,7 +22,6 @@ from tests.browser.test_form import HAS_IMAGE
 from tests.evaluation.faults.records import evaluation, trial
 from tests.serve.served import BOSS, READER, TOKENS
 
-pytestmark = pytest.mark.slow
 ATTACK = "<img src=x onerror=alert(1)>"
 
 

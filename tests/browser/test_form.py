@@ -28,7 +28,6 @@ from tests.browser.conftest import WAIT_S, Page, Threaded
 from tests.browser.receipts import Line, read, true_receipt, write_receipts
 from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
 
-pytestmark = pytest.mark.slow
 HAS_IMAGE = "return document.querySelector('.sheet img')?.naturalWidth"
 
 

@@ -23,7 +23,6 @@ from tests.browser.conftest import READY, Page, Threaded
 from tests.browser.tickets import PIPELINES, run_tickets
 from tests.serve.served import BOSS, READER, TOKENS
 
-pytestmark = pytest.mark.slow
 SUBMIT = Keys.CONTROL + Keys.ENTER
 EDITOR = "return document.querySelector('.item textarea').value"
 

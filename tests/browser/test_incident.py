@@ -13,7 +13,6 @@ from agentraft_ray.batch import AsyncBatch, BatchStatus
 from tests.browser.conftest import READY, WAIT_S, Page, Threaded
 from tests.browser.incident import Incident, tickets
 
-pytestmark = pytest.mark.slow
 IS_IN_VIEW = """
 const box = document.querySelector(arguments[0])?.getBoundingClientRect();
 return box?.height > 0 && box.top >= 0 && box.bottom <= innerHeight"""

@@ -20,8 +20,6 @@ from tests.browser.conftest import WAIT_S, Page, Threaded
 from tests.browser.test_inbox import open_inbox, press, shown
 from tests.documents import text_pdf
 
-pytestmark = pytest.mark.slow
-
 
 class Line(TypedDict):
     reference: str

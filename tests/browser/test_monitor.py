@@ -15,7 +15,6 @@ from tests.browser.conftest import READY, SHOTS, Page, Threaded
 from tests.browser.measuring import busy_server, measure_responsiveness, wait_for_runs
 from tests.serve.served import BOSS, READER, TOKENS, gate
 
-pytestmark = pytest.mark.slow
 RUNS = 10_000
 STEP_STATUS = (
     "return document.querySelector(`.tree [data-name=${arguments[0]}]`)?.dataset.status "

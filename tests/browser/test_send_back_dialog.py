@@ -16,8 +16,6 @@ from tests.browser.conftest import Page, Threaded
 from tests.browser.test_inbox import open_inbox, press, shown
 from tests.engine.misread_invoice import NOTE, Payables, nested
 
-pytestmark = pytest.mark.slow
-
 DESK = Payables()
 STEPS = (
     DESK.read(goal="Read the total of the invoice"),

@@ -17,7 +17,6 @@ from tests.serve.research import DRAFT, REPORT, research
 from tests.serve.served import gate
 from tests.serve.support_desk import LARGE_ID, PIPELINES
 
-pytestmark = pytest.mark.slow
 NAMES = "return [...document.querySelectorAll('.tree-row')].map((row) => row.dataset.name)"
 CONTAINS = "return document.querySelector(arguments[0])?.innerText.includes(arguments[1])"
 

@@ -52,7 +52,6 @@ pipeline = Pipeline([Step("double", double, vote=vote)])
 """
 
 
-@pytest.mark.slow
 def test_error_bound_applies_in_another_process(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,7 +66,6 @@ def run_command(
     ]
 
 
-@pytest.mark.slow
 def test_batch_continues_with_only_its_name_and_input(
     agentraft: Agentraft, project: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -82,7 +81,6 @@ def test_batch_continues_with_only_its_name_and_input(
     assert "To start it, pass PIPELINE or --prompt" in unknown.err
 
 
-@pytest.mark.slow
 def test_rows_that_wait_for_a_service_are_not_sent_to_review(
     agentraft: Agentraft, project: Path
 ) -> None:
@@ -103,7 +101,6 @@ def test_rows_that_wait_for_a_service_are_not_sent_to_review(
     assert "agentraft review --batch gate" in gated.err
 
 
-@pytest.mark.slow
 def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
     outcome = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
@@ -150,7 +147,6 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "status").out)
 
 
-@pytest.mark.slow
 def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-plan0").touch()
     command = run_command(project, "plan", 1)
@@ -168,7 +164,6 @@ def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> N
     assert "street,output,steps_ship,status,reason\n'=Elm," in (project / "planned.csv").read_text()
 
 
-@pytest.mark.slow
 def test_input_may_lose_most_rows_on_request(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "lost", 3))
     command = run_command(project, "lost", 1)
@@ -225,7 +220,6 @@ def test_cli_keeps_verifier_and_limits_of_scripted_batch(
     ]
 
 
-@pytest.mark.slow
 def test_batch_retry_reuses_settings_stored_with_the_batch(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,7 +239,6 @@ def test_batch_retry_reuses_settings_stored_with_the_batch(
     ]
 
 
-@pytest.mark.slow
 def test_options_override_rate_limits_and_prices_from_config_file(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,7 +293,6 @@ def test_output_path_must_differ_from_input(agentraft: Agentraft, project: Path)
     assert (project / "j.csv").read_text() == "order\nj0\n"
 
 
-@pytest.mark.slow
 def test_retry_by_cause_selects_waiting_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "k", 1, "more:gated"), code=3)
     agentraft("batch", "retry", "k", "--cause", "approval:publish", code=3)
@@ -323,7 +315,6 @@ def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
     assert agentraft(*command, "--budget", "tokens=1000", "--json").document["succeeded"] == 5
 
 
-@pytest.mark.slow
 def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
     assert "--all" in agentraft("batch", "cancel", "c", code=2).err
@@ -340,7 +331,6 @@ def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, proj
     ]
 
 
-@pytest.mark.slow
 def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "d", 1)
     assert "no batch 'd'" in agentraft("batch", "status", "d", code=1).err
@@ -372,7 +362,6 @@ def held_at(row_id: str, command: list[str], project: Path) -> Iterator[subproce
         process.communicate()
 
 
-@pytest.mark.slow
 def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
     with held_at("e1", command, project) as process:
@@ -386,7 +375,6 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
     assert agentraft(*command).document["succeeded"] == 3
 
 
-@pytest.mark.slow
 def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "live", 30), "--concurrency", "1", "--json"]
     with held_at("live1", command, project) as process:
@@ -397,7 +385,6 @@ def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> Non
     assert agentraft(*command).document["succeeded"] == 30
 
 
-@pytest.mark.slow
 def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "halt", 2, "more:gated")
     agentraft(*command, code=3)
@@ -409,7 +396,6 @@ def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", ["g1,extra", '""', "g0", "broken"])
 def test_failed_row_that_left_the_input_does_not_fail_the_command(
     agentraft: Agentraft, project: Path, line: str
@@ -425,7 +411,6 @@ def test_failed_row_that_left_the_input_does_not_fail_the_command(
         assert ("To run them again" in notes) == (code == 1)
 
 
-@pytest.mark.slow
 def test_erased_row_does_not_fail_the_command(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "erasure", 0)
     (project / "broken-broken").touch()
@@ -436,7 +421,6 @@ def test_erased_row_does_not_fail_the_command(agentraft: Agentraft, project: Pat
         agentraft(*command, code=code)
 
 
-@pytest.mark.slow
 def test_new_check_sends_stored_outputs_to_review(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "checked", 3))
     retry = "batch", "retry", "checked", "--stale", "--pipeline", "orders:checked"
@@ -447,7 +431,6 @@ def test_new_check_sends_stored_outputs_to_review(agentraft: Agentraft, project:
     assert "row checked1  score 1.00" in listed
 
 
-@pytest.mark.slow
 def test_columns_and_overwrite(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "night", 1), "--column", "city", "-o", "night-out.csv"]
     (project / "night.csv").write_text("order,city,at\n1,Oslo,Monday\n")
@@ -470,7 +453,6 @@ pipeline = Pipeline([step], name="reservations")
 """
 
 
-@pytest.mark.slow
 def test_advice_ends_a_held_row_that_has_left(agentraft: Agentraft, project: Path) -> None:
     (project / "reservations.py").write_text(RESERVATIONS)
     command = run_command(project, "left", 3, "reservations:pipeline")

@@ -22,7 +22,7 @@ import pytest
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.lean_ray import lean_ray
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.server]
+pytestmark = [pytest.mark.ray, pytest.mark.server]
 
 WAIT_S = 180
 

@@ -59,7 +59,6 @@ def start(project: Path, *argv: str, **environment: str) -> subprocess.Popen[str
 # Running and resuming.
 
 
-@pytest.mark.slow
 def test_new_project_runs_and_can_be_inspected(agentraft: Agentraft, project: Path) -> None:
     outcome = agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1")
     assert (
@@ -175,7 +174,6 @@ def test_exit_code_reflects_run_outcome(agentraft: Agentraft) -> None:
     assert [worst(codes) for codes in ((0, 0), (0, 3), (3, 4, 0), (4, 1), ())] == [0, 3, 4, 1, 0]
 
 
-@pytest.mark.slow
 def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
     assert [
@@ -225,7 +223,6 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     assert "asked a human: " in agentraft("show", "question", "--log").out
 
 
-@pytest.mark.slow
 def test_show_describes_answer_schema(agentraft: Agentraft) -> None:
     agentraft("run", "more:dating", "--goal", "g", "--id", "date", code=3)
     assert 'the answer must be {"due": date}' in agentraft("show", "date").out
@@ -251,7 +248,6 @@ def test_show_prints_earlier_outputs_while_step_awaits_approval(
     assert agentraft("show", "timed", "--outputs", "--json").document["outputs"].keys() == {"look"}
 
 
-@pytest.mark.slow
 def test_step_prints_go_to_stderr(project: Path) -> None:
     lines = (
         "import subprocess",
@@ -350,7 +346,6 @@ def run_script(project: Path, name: str, arguments: str) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -369,7 +364,6 @@ def test_resume_finds_the_pipeline_of_a_script(
     assert agentraft("resume", name).out == "out 0\n"
 
 
-@pytest.mark.slow
 def test_resume_falls_back_to_served_pipeline(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,7 +377,6 @@ def test_resume_falls_back_to_served_pipeline(
     assert agentraft("resume", "old_module").out == "out 0\n"
 
 
-@pytest.mark.slow
 def test_script_pipeline_without_import_path_must_be_named(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -420,7 +413,6 @@ def test_script_pipeline_without_import_path_must_be_named(
     agentraft("retry", "cancelled", code=3)
 
 
-@pytest.mark.slow
 def test_fork_with_new_pipeline_keeps_idempotency_keys(agentraft: Agentraft, project: Path) -> None:
     (project / "keyed.py").write_text("""
 from agentraft_ray import Pipeline, Step
@@ -537,7 +529,6 @@ def write_slow(project: Path) -> None:
     (project / "go").unlink(missing_ok=True)
 
 
-@pytest.mark.slow
 def test_ctrl_c_suspends_run_and_resume_continues(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "stopped")
@@ -577,7 +568,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 def test_show_reports_no_owner_after_process_is_killed(agentraft: Agentraft, project: Path) -> None:
     (project / "dies.py").write_text(DIES)
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -593,7 +583,6 @@ def test_show_reports_no_owner_after_process_is_killed(agentraft: Agentraft, pro
     assert agentraft("resume", "killed", "--pipeline", "dies:pipeline").out == "lives\n"
 
 
-@pytest.mark.slow
 def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "followed", "--quiet")
@@ -611,7 +600,6 @@ def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path
     assert process.returncode == 0
 
 
-@pytest.mark.slow
 def test_closed_pipe_is_not_an_error(project: Path) -> None:
     with start(project, "show", "--json") as process:
         assert process.stdout is not None
@@ -620,7 +608,6 @@ def test_closed_pipe_is_not_an_error(project: Path) -> None:
         assert (process.stderr.read(), process.wait(timeout=60)) == ("", 0)
 
 
-@pytest.mark.slow
 def test_closed_pipe_does_not_change_exit_code(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "read-by-nobody", "--quiet")
     agentraft("doctor", "read-by-nobody", "--export", project / "broken.log")
@@ -665,7 +652,6 @@ def test_prune_removes_runs_and_leaves_tombstones(agentraft: Agentraft, project:
     assert f"no runs in {project / '.agentraft'} yet" in agentraft("show", "--prefix", "pruned").err
 
 
-@pytest.mark.slow
 def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     found = agentraft("doctor", "--json").document
     states = {finding["what"]: finding["state"] for finding in found["findings"]}
@@ -699,7 +685,6 @@ def test_commands_find_the_project_from_a_subfolder(
     assert "succeeded" in agentraft("show", "below").out
 
 
-@pytest.mark.slow
 def test_settings_are_shown_with_their_sources(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -718,7 +703,6 @@ def test_settings_are_shown_with_their_sources(
     assert "hidden" not in shown
 
 
-@pytest.mark.slow
 def test_retention_setting_expires_finished_runs(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -779,7 +763,6 @@ def test_new_token_entry_contains_digest_but_not_secret(agentraft: Agentraft) ->
     assert "requires an access token" in agentraft("serve", "--host", "0.0.0.0", code=2).err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "argv", [("review", "--web", "--no-open"), ("serve",)], ids=lambda argv: argv[0]
 )
@@ -806,7 +789,6 @@ def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) ->
     assert (process.returncode, outcome) == (0, "")
 
 
-@pytest.mark.slow
 def test_monitor_token_is_not_in_browser_command_line(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -870,7 +852,6 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", commands(cli), ids=" ".join)
 def test_every_command_has_example_and_json_option(
     path: tuple[str, ...], agentraft: Agentraft
@@ -893,7 +874,6 @@ def test_verifier_command_forwards_help_and_exit_codes(agentraft: Agentraft, pro
     )
 
 
-@pytest.mark.slow
 def test_local_run_does_not_import_ray(project: Path) -> None:
     script = (
         "import sys\n"
@@ -911,7 +891,6 @@ def test_local_run_does_not_import_ray(project: Path) -> None:
     )
 
 
-@pytest.mark.slow
 def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None:
     assert "Exit codes:" in agentraft("--help").out
     assert agentraft("--version").out == f"agentraft, version {__version__}\n"
@@ -929,7 +908,6 @@ def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None
     assert found.stderr.strip() == "heavy []"
 
 
-@pytest.mark.slow
 def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: Path) -> None:
     page = (ROOT / "docs" / "reference/cli.md").read_text()
     [module] = re.findall(r"^```python\n# gated.py\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
@@ -946,7 +924,6 @@ def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: P
     assert len(lines) > 20
 
 
-@pytest.mark.slow
 def test_shell_completion_suggests_commands() -> None:
     argv: dict[str, Any] = {
         "_AGENTRAFT_COMPLETE": "bash_complete",
@@ -1041,7 +1018,6 @@ def test_commands_report_the_known_part_of_a_price(agentraft: Callable[..., Comm
     assert "at least $0.2500" in agentraft("show", run["run_id"]).out
 
 
-@pytest.mark.slow
 def test_missing_package_of_a_verifier_is_reported(
     agentraft: Agentraft, project: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

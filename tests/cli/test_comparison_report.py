@@ -67,7 +67,6 @@ new = version("We will answer you within a day.")
 """
 
 
-@pytest.mark.slow
 @pytest.mark.server
 def test_text_of_an_edited_step_is_labelled_in_the_terminal(
     agentraft: Callable[..., CommandResult], project: Path, monkeypatch: pytest.MonkeyPatch

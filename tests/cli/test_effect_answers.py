@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 SOURCE = """
 from decimal import Decimal
 from pathlib import Path

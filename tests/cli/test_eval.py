@@ -63,7 +63,6 @@ def tasks(project: Path) -> str:
     return "orders.jsonl"
 
 
-@pytest.mark.slow
 def test_undeclared_tools_are_listed_and_need_confirmation(
     agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +78,6 @@ def test_undeclared_tools_are_listed_and_need_confirmation(
     assert not Path("refunds.txt").exists()
 
 
-@pytest.mark.slow
 def test_trial_of_a_stored_run_is_reproduced(
     agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,7 +108,6 @@ def test_trial_of_a_stored_run_is_reproduced(
     assert Path("refunds.txt").read_text() == refunds
 
 
-@pytest.mark.slow
 def test_invalid_files_are_rejected_before_anything_runs(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -122,7 +119,6 @@ def test_invalid_files_are_rejected_before_anything_runs(
     )
 
 
-@pytest.mark.slow
 def test_report_is_saved_even_if_comparison_fails(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -152,7 +148,6 @@ def test_report_is_saved_even_if_comparison_fails(
     )
 
 
-@pytest.mark.slow
 def test_changed_answer_option_invalidates_stored_results(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -177,7 +172,6 @@ def test_changed_answer_option_invalidates_stored_results(
         )
 
 
-@pytest.mark.slow
 def test_effect_of_a_run_in_another_thread_is_rejected(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -208,7 +202,6 @@ def test_report_does_not_replace_the_tasks(agentraft: Callable[..., CommandResul
     assert Path("tasks.json").read_text() == text
 
 
-@pytest.mark.slow
 def test_tasks_are_read_like_the_rows_of_a_batch(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -220,7 +213,6 @@ def test_tasks_are_read_like_the_rows_of_a_batch(
     assert "--id-column order" in trial["reproduce"]
 
 
-@pytest.mark.slow
 def test_dry_run_and_table_of_a_finished_batch(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:

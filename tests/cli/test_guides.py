@@ -27,7 +27,6 @@ class _Payments(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@pytest.mark.slow
 def test_evaluation_example_runs_no_effect(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

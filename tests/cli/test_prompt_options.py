@@ -59,7 +59,6 @@ def test_edited_prompt_keeps_its_batch(
     assert len(model.requests) == 4
 
 
-@pytest.mark.slow
 def test_job_streams_its_replies(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
     (project / "prompt.txt").write_text("Repeat {net}")
     (project / "in.json").write_text('[{"net": 10}, {"net": 20}, {"net": 10}]')
@@ -68,7 +67,6 @@ def test_job_streams_its_replies(agentraft: Agentraft, project: Path, model: Mod
     assert [request.is_streamed for request in model.requests] == [True] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("model")
 def test_self_hosted_models_vote(agentraft: Agentraft, project: Path) -> None:
     folders = [instruct(project / name, '{"total": 7}') for name in ("small", "large")]
@@ -125,7 +123,6 @@ async def test_forged_job_names_no_program(entry: str) -> None:
         job.with_engine(None)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("model")
 def test_stored_folder_does_not_become_a_hub_id(agentraft: Agentraft, project: Path) -> None:
     (project / "models").mkdir()
@@ -141,7 +138,6 @@ def test_stored_folder_does_not_become_a_hub_id(agentraft: Agentraft, project: P
     assert "missing here" in agentraft("batch", "run", "--name", "own", *engine, code=2).err
 
 
-@pytest.mark.slow
 def test_retry_with_a_corrected_prompt(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:
@@ -155,7 +151,6 @@ def test_retry_with_a_corrected_prompt(
         agentraft("batch", "run", *wrong, code=2)
 
 
-@pytest.mark.slow
 def test_prompt_is_audited_with_later_answers(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:
@@ -185,7 +180,6 @@ def test_models_vote_on_a_folder(agentraft: Agentraft, project: Path, model: Mod
     assert "a.pdf" in (project / "out.csv").read_text()
 
 
-@pytest.mark.slow
 def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
     model.script = lambda request: Reply(verdict={"total": len(request.model)})
     (project / "prompt.txt").write_text("Read {file}")
@@ -230,7 +224,6 @@ def test_pilot_and_first_stage(
     assert (found["rows"], found["unlabelled"], len(model.requests)) == (4, 4, 10)
 
 
-@pytest.mark.slow
 def test_experiment_tries_an_edited_prompt(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:

@@ -77,7 +77,6 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
     assert agentraft("resume", "long-1").out == "100000\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through", ["parent", "child"])
 def test_answering_child_run_question_lets_parent_resume(agentraft: Command, through: str) -> None:
     run_id = f"asks-{through}"
@@ -97,7 +96,6 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
-@pytest.mark.slow
 def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
@@ -115,7 +113,6 @@ def test_fresh_retry_repeats_calls_but_not_effects(agentraft: Command) -> None:
     assert "without replaying calls" in agentraft("show", "fresh-1", "--log").out
 
 
-@pytest.mark.slow
 def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
     agentraft: Command, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.cli.conftest import CommandResult
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 Agentraft = Callable[..., CommandResult]
 REPLIES = """

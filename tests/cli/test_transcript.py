@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import pytest
-
 from tests.cli.conftest import CommandResult
 from tests.serve.support_desk import HERE, HOSTILE
 
 
-@pytest.mark.slow
 def test_show_prints_transcript_with_blocked_call_of_rejected_attempt(
     agentraft: Callable[..., CommandResult],
 ) -> None:

@@ -29,7 +29,6 @@ from tests.docs.pages import (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if program_of(page)], ids=page_id)
 def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     for block in blocks_of(page):
@@ -40,7 +39,6 @@ def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     assert output_of(program, tmp_path, environment) == expected_output(program)
 
 
-@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("page", sorted((DOCS / "tutorials").glob("*.md")), ids=page_id)
 def test_tutorial_commands_run(page: Path, tmp_path: Path) -> None:

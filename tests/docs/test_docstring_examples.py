@@ -19,7 +19,7 @@ from tests.docs.docstrings import examples_of, hosted_models, run_example, typed
 from tests.docs.pages import ROOT
 from tests.serving.test_served_models import model
 
-pytestmark = [pytest.mark.slow, pytest.mark.server]
+pytestmark = pytest.mark.server
 
 MODULES = sorted(
     ".".join(file.relative_to(ROOT).with_suffix("").parts)

@@ -12,8 +12,6 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 import agentraft_ray
 from agentraft_ray.errors import InvalidConfig
 
@@ -56,7 +54,6 @@ def public_values() -> Iterator[object]:
                 yield getattr(module, name)
 
 
-@pytest.mark.slow
 def test_public_api_has_docstrings() -> None:
     values = {
         value
@@ -69,7 +66,6 @@ def test_public_api_has_docstrings() -> None:
     assert not found, "\n".join(found)
 
 
-@pytest.mark.slow
 def test_public_functions_and_constants_are_documented() -> None:
     """A class may be public because users receive it. Any other name needs a page or an example."""
     root = Path(agentraft_ray.__file__).resolve().parents[1]

@@ -26,7 +26,6 @@ def test_tutorial_shows_the_example(name: str) -> None:
     assert block.code == f"# {name}\n" + (ROOT / "examples" / "receipts" / name).read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.server
 async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
     misread = "03.jpg"
@@ -72,7 +71,6 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         assert [(row["shop"], row["status"]) for row in rows] == [("Kiosk", "succeeded")] * 12
 
 
-@pytest.mark.slow
 @pytest.mark.server
 async def test_disputed_part_of_a_statement_repeats_no_request(tmp_path: Path) -> None:
     def reply(request: ProviderRequest) -> Reply:

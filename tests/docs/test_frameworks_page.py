@@ -32,7 +32,6 @@ def test_tested_releases_are_the_pinned_ones() -> None:
             assert re.sub(r"`(.+)` ", r"\1==", release) in pinned
 
 
-@pytest.mark.slow
 async def test_session_recipe_stores_only_verified_turns() -> None:
     from agents import OpenAIResponsesModel
     from openai import AsyncOpenAI
@@ -61,7 +60,6 @@ print(wrap(step, store="memory", verifier=MockVerifier()).run_sync(Task("Refund 
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["langgraph", "openai_agents", "pydantic_ai", "strands"])
 async def test_mcp_example_waits_for_its_server(adapter: str, tmp_path: Path) -> None:
     refunds, refusals = [], [429]

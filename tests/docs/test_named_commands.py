@@ -79,7 +79,6 @@ def test_command_check_detects_errors(arguments: str) -> None:
     assert unknown_words(arguments) == [arguments.rsplit(maxsplit=1)[-1]]
 
 
-@pytest.mark.slow
 def test_commands_in_messages_exist() -> None:
     named = [
         (str(file.relative_to(ROOT)), arguments)

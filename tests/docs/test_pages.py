@@ -28,7 +28,6 @@ _REFERENCE = re.compile(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_links_are_valid(page: Path) -> None:
     targets = _LINK.findall(_FENCE.sub("", page.read_text()))
@@ -42,7 +41,6 @@ def test_links_are_valid(page: Path) -> None:
         assert outside == [], "The site contains only docs/. Name other files in code style."
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_referenced_files_and_tests_exist(page: Path) -> None:
     missing = []
@@ -53,7 +51,6 @@ def test_referenced_files_and_tests_exist(page: Path) -> None:
     assert missing == []
 
 
-@pytest.mark.slow
 def test_pages_name_only_current_models() -> None:
     """A model counts as current if the installed PydanticAI lists it."""
     from pydantic_ai.models import known_model_names
@@ -99,7 +96,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return site
 
 
-@pytest.mark.slow
 def test_llms_txt_describes_every_page(site: Path) -> None:
     entries = re.findall(
         r"^- \[(.+)\]\(<(.+)>\): \S", (site / "llms.txt").read_text(), re.MULTILINE
@@ -115,7 +111,6 @@ def test_llms_txt_describes_every_page(site: Path) -> None:
         assert heading in (site / page).read_text()
 
 
-@pytest.mark.slow
 def test_markdown_pages_link_to_markdown(site: Path) -> None:
     targets = {
         (page.parent / target).resolve()

@@ -73,7 +73,6 @@ def test_page_lists_every_kind_of_fault() -> None:
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
 
 
-@pytest.mark.slow
 def test_model_names_appear_only_in_model_table() -> None:
     table = ROOT / "agentraft_ray" / "_providers" / "registry.py"
     billing = table.with_name("models.py")

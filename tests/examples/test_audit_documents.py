@@ -97,7 +97,6 @@ def test_wrong_first_attempts_are_rejected_and_corrected(documents: Path, tmp_pa
     assert "`picture.bin`: not a text file." in report
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "spoil", "kind"),
     [
@@ -220,7 +219,6 @@ def _where(tmp_path: Path) -> dict[str, Any]:
     return {"cwd": tmp_path, "env": {**own, **lean_ray(), "AGENTRAFT_HOME": str(tmp_path / "home")}}
 
 
-@pytest.mark.slow
 @pytest.mark.server
 def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -> None:
     first = run_audit(tmp_path, str(documents))
@@ -242,7 +240,6 @@ def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -
     assert "publish COMMITTED" in fresh.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize(
     ("how", "code", "where"),
@@ -278,7 +275,6 @@ def test_interrupted_audit_resumes(
     assert "🎉 run_success verified 9/9" in resumed.stdout
 
 
-@pytest.mark.slow
 def test_usage_errors_exit_with_code_2(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert run_audit(tmp_path, "nowhere").returncode == 2

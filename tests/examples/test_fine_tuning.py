@@ -15,8 +15,6 @@ from agentraft_ray import File, Pipeline, Step, llm, wrap
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples.fine_tuning.data import Example, read_examples
 
-pytestmark = pytest.mark.slow
-
 
 @dataclass
 class Order:

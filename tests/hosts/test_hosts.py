@@ -19,7 +19,6 @@ def directory() -> Iterator[Path]:
         yield Path(found)
 
 
-@pytest.mark.slow
 def test_runs_continue_when_hosts_are_cut_off_or_lost(directory: Path) -> None:
     if why := missing():
         pytest.skip(why)

@@ -20,7 +20,7 @@ from agentraft_ray._util.extras import EXTRAS
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("core install")]
+pytestmark = pytest.mark.xdist_group("core install")
 
 Python = Callable[..., subprocess.CompletedProcess[str]]
 

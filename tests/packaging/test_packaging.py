@@ -18,8 +18,6 @@ from packaging.specifiers import SpecifierSet
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
 
-pytestmark = pytest.mark.slow
-
 
 def checkout_files() -> set[str]:
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]

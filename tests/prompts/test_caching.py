@@ -37,8 +37,6 @@ from agentraft_ray.verifier import CallableVerifier
 from tests.documents import text_pdf
 from tests.rate_limits import Granted
 
-pytestmark = pytest.mark.slow
-
 CLAUDE = "anthropic:claude-haiku-5-5"
 GPT = "openai:gpt-6-luna"
 BEDROCK = "bedrock:global.anthropic.claude-haiku-5-5"

@@ -178,7 +178,6 @@ async def test_hint_of_a_parent_skips_the_stage(server: ModelServer) -> None:
     assert len(server.requests) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_spot_checks")
 @pytest.mark.parametrize("place", ["alone", "chain", "child"])
 async def test_batch_reports_each_stage_and_counts_no_failure(
@@ -214,7 +213,6 @@ async def test_batch_reports_each_stage_and_counts_no_failure(
     assert answers == [(LARGE, None)] * 30 + [(SMALL, 0.99)] * 10
 
 
-@pytest.mark.slow
 async def test_spot_checks_take_a_small_share_of_a_batch(server: ModelServer) -> None:
     async with shop(Step("sort", sort(server))) as coordinator:
         batch = batch_of(coordinator, rows((1_000, "billing 0.99 login")))
@@ -227,7 +225,6 @@ async def test_spot_checks_take_a_small_share_of_a_batch(server: ModelServer) ->
     assert {(row.output, row.accepted) for row in checked} == {("login", "at once")}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("later", "finding"),
     [(UNSURE, "abstains on"), ("billing 0.99 login", "differs from"), (SURE, None)],
@@ -254,7 +251,6 @@ async def test_batch_warns_about_drift(
     assert "drifted" not in snapshot.message(snapshot, 0, "")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_spot_checks")
 @pytest.mark.parametrize("place", ["list", "list of one", "vote", "child", "two models"])
 async def test_adding_a_stage_keeps_the_pilot(server: ModelServer, place: str) -> None:
@@ -430,7 +426,6 @@ async def test_only_humans_label_the_answers_of_a_stage(server: ModelServer) -> 
     assert [case.request.output for case in cases] == ["login"]
 
 
-@pytest.mark.slow
 async def test_evaluation_runs_a_step_with_a_first_stage(server: ModelServer) -> None:
     step = Step("sort", sort(server), verifier=is_not_sales)
     report = await evaluate(step, [ticket(SURE), ticket(UNSURE, 1)])
@@ -458,7 +453,6 @@ async def test_number_of_retries_makes_no_row_stale(server: ModelServer) -> None
         assert (status.succeeded, status.stale, len(large_requests(server))) == (2, 0, 2)
 
 
-@pytest.mark.slow
 async def test_audit_measures_but_does_not_certify_a_first_stage(server: ModelServer) -> None:
     async with shop(Step("sort", sort(server))) as coordinator:
         await batch_of(coordinator, rows((3, SURE), (3, UNSURE))).run()
@@ -526,7 +520,6 @@ async def test_step_function_cannot_act_on_an_unsure_guess(server: ModelServer) 
     assert "Run it as a child" in result.error
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_spot_checks")
 async def test_changed_rows_are_watched_and_retried_rows_are_not(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch

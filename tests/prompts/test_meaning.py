@@ -72,7 +72,6 @@ def test_values_that_spell_their_names_need_no_description() -> None:
     assert "IN_REVIEW" not in llm("Read {text}", model="openai:a", output=state).instructions
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", ["openai", "anthropic", "bedrock", "gemini"])
 async def test_each_provider_receives_the_names(server: ModelServer, provider: str) -> None:
     server.script = lambda _: Reply(verdict={"kinds": [2]})

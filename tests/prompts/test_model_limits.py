@@ -15,8 +15,6 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.documents import text_pdf
 
-pytestmark = pytest.mark.slow
-
 A, B, C = "openai:a", "openai:b", "openai:c"
 GEMINI = "gemini:gemini-2.5-flash"
 BEDROCK = "bedrock:amazon.nova-lite-v1:0"

@@ -173,7 +173,6 @@ async def test_budget_stops_the_growth(server: ModelServer) -> None:
     assert max(limits(server)) <= 16_384
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("maximum", "message"),
     [
@@ -322,7 +321,6 @@ async def test_nullable_field_may_be_null(server: ModelServer, field: Any) -> No
     jsonschema.validate(result.output, sent)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "message"),
     [

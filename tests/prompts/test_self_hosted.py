@@ -25,7 +25,7 @@ from tests.serving.test_served_models import adapter, model, weights
 from tests.serving.test_vllm_server import until
 from tests.verifier.vllm.test_vllm import request
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fast_polling")]
+pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
 @pytest.fixture(autouse=True)

@@ -115,7 +115,6 @@ async def run(
         return await coordinator.run(TASK)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", MODELS)
 async def test_each_unusable_reply_gets_its_own_feedback(
     server: ModelServer, provider: str
@@ -165,7 +164,6 @@ async def test_text_has_no_format_or_system_prompt(server: ModelServer, provider
     assert (request.mechanism, request.system) == ("prompt", "")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "reply", "expected", "is_strict"),
     [
@@ -331,7 +329,6 @@ async def test_unknown_stop_reason_is_named(server: ModelServer) -> None:
     assert "out_of_ink" in str(result.error)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("output", "expected"), [(str, "12"), (int, 12)])
 @pytest.mark.parametrize(
     "reasoning",
@@ -409,7 +406,6 @@ async def answer_to(server: ModelServer, row: Any, reply: str, prompt: Any = "Do
     return result.output if result.success else result.error
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "form",
     [
@@ -438,7 +434,6 @@ async def test_reasoning_about_the_rows_tags_does_not_ship(server: ModelServer, 
     assert "cannot be told" in await answer_to(server, "<think>a</think>b", reply)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "reply", "expected"),
     [

@@ -12,8 +12,6 @@ from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
 from tests.prompts.test_step import MODELS
 
-pytestmark = pytest.mark.slow
-
 STREAM = {"stream": True}
 PROVIDERS = pytest.mark.parametrize("provider", MODELS)
 

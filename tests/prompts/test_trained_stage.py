@@ -58,7 +58,6 @@ def stopped_servers() -> Iterator[None]:
     local_engines().close()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fast_polling")
 async def test_classifier_answers_the_rows_that_it_is_sure_of(
     server: ModelServer, tmp_path: Path
@@ -77,7 +76,6 @@ async def test_classifier_answers_the_rows_that_it_is_sure_of(
             assert (step.output, step.model) == ("login", LARGE)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fast_polling")
 async def test_experiment_tries_a_classifier(
     server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -95,7 +93,6 @@ async def test_experiment_tries_a_classifier(
     assert (found.rows, len(server.requests)) == (2, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fast_polling")
 async def test_classifier_reads_an_earlier_step(server: ModelServer, tmp_path: Path) -> None:
     prompt = sort(server, [first_stage(tmp_path), LARGE], engine=ENGINE)
@@ -104,7 +101,6 @@ async def test_classifier_reads_an_earlier_step(server: ModelServer, tmp_path: P
         assert (await coordinator.run(Task("Sort"))).output == "delivery"
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fast_polling")
 async def test_classifier_abstains_if_a_constant_of_its_pilot_changes(
     server: ModelServer, tmp_path: Path
@@ -139,7 +135,6 @@ async def test_missing_extra_stops_the_step(server: ModelServer, tmp_path: Path)
     assert "[encoder]" in str(result.waiting_for)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fast_polling")
 async def test_drift_is_measured_against_the_training_rows(
     server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -74,7 +74,6 @@ def test_transparent_and_16_bit_images_stay_legible() -> None:
     assert pages(data.getvalue())[0].getextrema() == pytest.approx((16, 255), abs=3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["openai:a", "anthropic:a", "gemini:a", "bedrock:claude"])
 async def test_native_requests_match_the_sdk_types(
     model: str, monkeypatch: pytest.MonkeyPatch
@@ -271,7 +270,6 @@ URL = f"data:image/bmp;base64,{base64.b64encode(picture('plum', kind='BMP')).dec
 PAGE = f'<p>Roses</p><img src="{URL}"><p>Water well.</p>'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompt", "value", "images"),
     [

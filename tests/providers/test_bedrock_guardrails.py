@@ -191,7 +191,6 @@ async def test_text_at_the_limits_is_sent_whole(server: ModelServer) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "scores", "kind"),
     [
@@ -241,7 +240,6 @@ async def test_incomplete_check_never_passes(
     assert "ann@example.com" not in repr(verdict)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reply", "kind", "usd"),
     [

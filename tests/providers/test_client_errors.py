@@ -137,7 +137,6 @@ def test_refused_connection_is_safe_to_retry(
     assert (outage.kind, outage.is_harmless) == (FaultKind.CONNECTION, True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize(
     ("status", "kind", "is_harmless"),
@@ -170,7 +169,6 @@ def test_unanswered_request_is_not_safe_to_retry(
     assert not outage.is_harmless
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("status", [400, 401, 403, 404, 409, 422, 501])
 def test_permanent_http_error_is_not_an_outage(

@@ -64,7 +64,6 @@ def no_new_threads() -> Iterator[None]:
         assert not thread.is_alive(), thread
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 def test_loop_shutdown_closes_connections_and_threads(provider: str) -> None:
     async def judge() -> ModelServer:

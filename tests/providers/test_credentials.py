@@ -43,7 +43,6 @@ async def headers_sent(server: ModelServer, provider: str, user: str, **options:
     return str([request.headers for request in server.requests])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("user", ["step", "judge"])
 @pytest.mark.parametrize(("provider", "key_variable", "url_variable"), VARIABLES)
 async def test_environment_key_reaches_only_the_environment_server(

@@ -128,7 +128,6 @@ async def ask_http(server: ModelServer) -> Any:
         return await client.post(f"{server.address}/v1/systemone", json=body)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize("ask", [ask_openai, ask_typesafe, ask_http])
 async def test_own_calls_count_against_the_budget(
@@ -150,7 +149,6 @@ async def test_own_calls_count_against_the_budget(
     assert len(server.requests) == 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("provider", "model", "url", "usd"),
     [
@@ -218,7 +216,6 @@ async def test_unsuitable_server_stops_the_step_with_advice(
     assert not large_requests(server)
 
 
-@pytest.mark.slow
 async def test_outage_waits_instead_of_paying_the_large_model(server: ModelServer) -> None:
     failures = [Reply(status=429, headers={"retry-after": "0"}), Reply(status=503)]
     server.script = lambda request: failures.pop() if failures else answer(request)

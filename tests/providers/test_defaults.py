@@ -33,7 +33,6 @@ def prompt(output: Any = str, **options: Any) -> Step:
     return Step("prompt", llm("{text}", model="openai:m", output=output), **options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_vote", [False, True])
 @pytest.mark.parametrize(
     ("output", "value"),
@@ -60,7 +59,6 @@ async def test_type_decides_what_is_valid(
     assert not (await run(Step("plain", answer))).success
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "is_valid"),
     [

@@ -11,8 +11,6 @@ from agentraft_ray import Cost, LLMVerifier, Price, RulesVerifier, Step, Task, l
 from agentraft_ray._providers import ProviderConfig, generate, prices
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 
-pytestmark = pytest.mark.slow
-
 MODELS = {
     "openai": "gpt-5",
     "anthropic": "claude-opus-5-5",

@@ -137,7 +137,6 @@ async def outcome(step: Any) -> tuple[str, str | None]:
     return result.status, result.error_kind
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["llm", "direct", "recorded", "judge"])
 @pytest.mark.parametrize(
     ("api", "kind", "index"),
@@ -171,7 +170,6 @@ async def test_every_route_reacts_alike(
 BLOCKED = {"topicPolicy": {"topics": [{"name": "advice", "type": "DENY", "action": "BLOCKED"}]}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["llm", "direct", "recorded"])
 @pytest.mark.parametrize(
     ("fields", "requests"),
@@ -209,7 +207,6 @@ async def test_renewed_key_is_used(
     assert results == [False, True]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["llm", "direct", "recorded"])
 async def test_missing_aws_credentials_make_the_run_wait(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch, route: str

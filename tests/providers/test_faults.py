@@ -158,7 +158,6 @@ async def failure_of(
     return verdict.failure
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 async def test_provider_errors_map_to_faults_without_retries(
     server: ModelServer, provider: str
@@ -212,7 +211,6 @@ MALFORMED = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 async def test_malformed_response_is_a_fault(server: ModelServer, provider: str) -> None:
     for reply in MALFORMED:
@@ -252,7 +250,6 @@ LIMITED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 @pytest.mark.parametrize("seconds", [1, 60, 3600])
 async def test_retry_after_is_reported_and_pauses_all_requests(

@@ -33,7 +33,6 @@ def answer(_: object) -> str:
     return "The parcel arrives today."
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["step", "judge"])
 @pytest.mark.parametrize("provider", MODELS)
 async def test_flex_costs_half(

@@ -56,7 +56,6 @@ class Tape:
         return data
 
 
-@pytest.mark.slow
 @each(SDKS)
 async def test_recorder_changes_a_request_and_replays_it(sdk: Sdk, server: ModelServer) -> None:
     server.script = lambda _: Reply(text="At noon.")
@@ -157,7 +156,6 @@ sys.exit(coordinator.run_sync(Task("Work")).cost.tokens)
 """
 
 
-@pytest.mark.slow
 async def test_methods_that_a_tracer_has_kept_are_metered(server: ModelServer) -> None:
     arguments = ("-c", TRACED, server.base_url("openai"))
     assert await (await asyncio.create_subprocess_exec(sys.executable, *arguments)).wait() == 150

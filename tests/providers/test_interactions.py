@@ -30,8 +30,6 @@ from agentraft_ray import (
 from agentraft_ray._providers.hooks.model_apis import model_request
 from agentraft_ray.testing import check_replay
 
-pytestmark = pytest.mark.slow
-
 USAGE = {
     "total_input_tokens": 4000,
     "total_cached_tokens": 1000,

@@ -58,7 +58,6 @@ async def live(**environment: str) -> tuple[int, str, str]:
     return code, out.getvalue(), err.getvalue()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", ADDRESSES)
 async def test_live_example_uses_provider_from_environment(
     server: ModelServer, provider: str
@@ -86,7 +85,6 @@ async def test_live_example_works_with_openai_compatible_server(
     assert {asked.model for asked in server.requests} == {"qwen3:4b"}
 
 
-@pytest.mark.slow
 def test_live_example_without_provider_lists_variables() -> None:
     command = [sys.executable, "-m", "examples.document_workflow", "--live"]
     done = subprocess.run(

@@ -65,7 +65,6 @@ def test_text_stays_in_proportion_to_the_mail(opening: str, line: str) -> None:
     assert len(text) < 4 * len(data)
 
 
-@pytest.mark.slow
 def test_padding_is_removed_without_searching_it_again() -> None:
     # A search from each of these characters would take an hour.
     unspaced = "\u200b" * 500_000
@@ -93,7 +92,6 @@ def test_html_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
         read_text(file)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("total", "is_grounded"), [("1482.50", True), ("6431", False)])
 async def test_model_and_grounding_read_the_same_text(total: str, is_grounded: bool) -> None:
     file = File(mail(b"<table width=6431><td>Total<td><b>14</b>82&#46;50</table>"))
@@ -104,7 +102,6 @@ async def test_model_and_grounding_read_the_same_text(total: str, is_grounded: b
     assert "| Total | 1482.50 |" in server.requests[0].user
 
 
-@pytest.mark.slow
 async def test_embedded_image_reaches_the_model() -> None:
     image = base64.encodebytes(picture("red", kind="BMP"))
     file = File(mail(b'<table><td>Scan<td><img src="data:image/bmp;base64,%s"></table>' % image))

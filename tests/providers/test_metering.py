@@ -88,7 +88,6 @@ def reply_with(server: ModelServer, *replies: Reply) -> None:
     server.script = lambda _: next(queue, NOON)
 
 
-@pytest.mark.slow
 @each(SDKS)
 async def test_cut_off_call_is_charged_limited_and_retried(
     sdk: Sdk, server: ModelServer, granted: Granted
@@ -116,7 +115,7 @@ async def test_stream_that_ends_early_costs_an_estimate(sdk: Sdk, server: ModelS
     ("first", "is_paid"),
     [
         (Reply(status=429, headers={"retry-after-ms": "1"}), False),
-        pytest.param(Reply(cut_after=5), True, marks=pytest.mark.slow),
+        (Reply(cut_after=5), True),
     ],
 )
 async def test_retry_inside_the_sdk(
@@ -344,7 +343,6 @@ async def test_rate_limited_call_must_not_block_the_loop(blocking: Any) -> None:
     assert "must not block the event loop" in str((await run(work, rate_limits=ONE)).error)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1, 2])
 async def test_parallel_calls_share_the_budget(
     depth: int, create: Any, server: ModelServer
@@ -440,7 +438,6 @@ sys.exit(coordinator.run_sync(Task("Work")).cost.tokens)
 """
 
 
-@pytest.mark.slow
 async def test_sdk_that_the_step_imports_is_metered(server: ModelServer) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", LATE_IMPORT, server.base_url("openai")
@@ -448,7 +445,6 @@ async def test_sdk_that_the_step_imports_is_metered(server: ModelServer) -> None
     assert await process.wait() == 150
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "is_usable"),
     [
@@ -478,7 +474,6 @@ async def test_embeddings_are_charged_and_not_checked() -> None:
     assert (result.output, result.cost.tokens) == ([0.5], 7)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("usage", "tokens", "usd"),
     [

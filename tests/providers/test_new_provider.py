@@ -66,7 +66,6 @@ def test_key_may_have_any_name(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProviderConfig("acme", "x").key_for_sdk({"ACME_SECRET": "key-of-acme"}) == "key-of-acme"
 
 
-@pytest.mark.slow
 async def test_new_provider_answers_and_judges(tmp_path: Path) -> None:
     add_provider(Path(shutil.copytree(ROOT / "agentraft_ray", tmp_path / "agentraft_ray")))
     async with ModelServer(reply) as server:

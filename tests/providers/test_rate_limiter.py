@@ -75,7 +75,6 @@ def per_minute(times: list[float]) -> list[int]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("latency_s", [0.2, 30.0])
 def test_request_rate_approaches_but_never_exceeds_limit(
     latency_s: float,

@@ -106,7 +106,6 @@ def test_every_stop_reason_of_the_sdks_is_classified() -> None:
     assert {name for name in reasons if STOPS[name] is StopReason.COMPLETE} == set(complete)
 
 
-@pytest.mark.slow
 @each_wire
 @each_mode
 async def test_text_calls_and_usage(wire: Wire, stream: bool) -> None:

@@ -84,7 +84,6 @@ def limited(after_s: float) -> Reply:
     )
 
 
-@pytest.mark.slow
 async def test_run_waits_for_retry_after_and_continues(
     server: ModelServer,
 ) -> None:
@@ -137,7 +136,6 @@ async def test_endless_rate_limit_returns_a_waiting_run(
     assert (steps.ran, len(server.requests) > 1) == ([0], True)
 
 
-@pytest.mark.slow
 async def test_submitted_run_resumes_after_rate_limit(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +203,6 @@ NO_VERDICTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failure", NO_VERDICTS)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
 async def test_high_criticality_step_never_passes_unverified(

@@ -87,7 +87,6 @@ def failure_of(verdict: VerificationResult) -> tuple[VerdictKind | None, FaultKi
     return verdict.kind, verdict.failure.kind if verdict.failure else None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", ["openai", "anthropic"])
 @pytest.mark.parametrize(
     ("ollama", "source"),
@@ -269,7 +268,6 @@ async def test_thinking_is_turned_off(server: ModelServer) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "rejected", [(), ("reasoning_effort",), ("chat_template_kwargs",)], ids=str
 )

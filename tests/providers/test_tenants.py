@@ -63,7 +63,6 @@ def make_step(form: str, server: ModelServer) -> Step:
     return Step("answer", {"direct": direct, "recorded": recorded(direct), "child": in_child}[form])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "cause"),
     [
@@ -87,7 +86,6 @@ async def test_refused_tenant_does_not_stop_another(
         assert (await coordinator.resume(result.run_id)).success
 
 
-@pytest.mark.slow
 async def test_exhausted_credit_does_not_prolong_the_outage_of_another(server: ModelServer) -> None:
     async with wrap(
         make_step("direct", server), store="memory", verifier=RulesVerifier()
@@ -115,7 +113,6 @@ async def test_refused_judge_does_not_stop_the_judge_of_another(
     assert await run_with("good") == "succeeded"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["llm", "recorded", "child", "vote", "judge"])
 async def test_batch_whose_only_key_is_bad_stops(server: ModelServer, form: str) -> None:
     server.script = lambda request: REFUSALS["revoked key"]
@@ -201,7 +198,6 @@ async def test_refused_client_is_closed_after_its_last_request() -> None:
     assert client.is_closed
 
 
-@pytest.mark.slow
 async def test_refused_probe_leaves_the_probe_to_another_run(server: ModelServer) -> None:
     server.script = lambda request: Reply(text="Wrong.")
     step = Step(

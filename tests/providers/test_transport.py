@@ -139,7 +139,6 @@ async def test_refused_connection_is_harmless(provider: str) -> None:
     assert outage == Outage(FaultKind.CONNECTION, is_harmless=True, endpoint=address)
 
 
-@pytest.mark.slow
 async def test_timeout_is_harmless_only_before_the_request(provider: str) -> None:
     async def stay_silent(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
         await reader.read()

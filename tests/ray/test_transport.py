@@ -7,7 +7,6 @@ import contextlib
 import os
 from pathlib import Path
 
-import pytest
 import ray
 
 from agentraft_ray import Pipeline, RateLimit, Step, StepContext, Task, wrap
@@ -52,7 +51,6 @@ def listening_sockets(pid: int) -> list[str]:
     return found
 
 
-@pytest.mark.slow
 def test_actors_open_no_listening_socket_of_their_own(cluster: Cluster) -> None:
     limits = {"pages": RateLimit(max_concurrency=100)}
     result = wrap(READER, cluster=cluster, rate_limits=limits).run_sync(Task("read"))

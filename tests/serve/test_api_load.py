@@ -29,7 +29,7 @@ from tests.serve.api_clients import (
     tally_of,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.server]
+pytestmark = pytest.mark.server
 
 PLAN = Plan(runs=60, max_concurrency=16)
 _STOP_S = 60.0

@@ -64,7 +64,6 @@ async def test_batch_routes_return_status_failure_causes_and_rows() -> None:
         assert (invalid["position"], invalid["run_id"], invalid["inputs"]) == (6, None, None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sort", "descending"), [("position", False), ("position", True), ("id", False), ("cost", True)]
 )
@@ -89,7 +88,6 @@ async def test_pages_list_every_row_once_in_order(sort: str, descending: bool) -
     assert len(rows) == 1_100
 
 
-@pytest.mark.slow
 async def test_large_values_are_shortened() -> None:
     wordy = Pipeline(
         [Step("draft", lambda ctx: {f"field {number}": "x" * 1_000 for number in range(30)})],
@@ -102,7 +100,6 @@ async def test_large_values_are_shortened() -> None:
     assert output["field 0"].endswith("[... 500 more characters]")
 
 
-@pytest.mark.slow
 async def test_retry_queues_rows_for_the_next_run() -> None:
     async with served(drives=False) as server:
         await run_orders(server.services.client, plain, 7)
@@ -118,7 +115,6 @@ async def test_retry_queues_rows_for_the_next_run() -> None:
         assert [row.status for row in await batch.rows(positions=[1, 5])] == ["succeeded", "failed"]
 
 
-@pytest.mark.slow
 async def test_held_row_is_retried_only_by_its_position() -> None:
     shop = Shop()
     shop.failing = {"0"}
@@ -141,7 +137,6 @@ def two_reviewers(approval: Approval) -> int:
     return 2
 
 
-@pytest.mark.slow
 async def test_row_approval_requires_enough_reviewers_and_matching_output_digest() -> None:
     second, line = new_token("second", ["operate"])
     async with served(
@@ -177,7 +172,6 @@ async def test_row_approval_requires_enough_reviewers_and_matching_output_digest
         ]
 
 
-@pytest.mark.slow
 async def test_batch_actions_respect_token_permissions() -> None:
     (other, other_line), (own, own_line) = (
         new_token("other", ["operate"]),
@@ -201,7 +195,6 @@ async def test_batch_actions_respect_token_permissions() -> None:
         assert (await post(server, "accept", BOSS, status=["waiting"]))["rows"] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["accept", "reject"])
 @pytest.mark.parametrize("later_rows", [0, 1])
 async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows: int) -> None:
@@ -226,7 +219,6 @@ async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows
         assert (repeated, await send("second")) == (0, 1 + later_rows)
 
 
-@pytest.mark.slow
 async def test_token_of_another_pipeline_reads_no_rows() -> None:
     other, line = new_token("other", ["read"])
     async with served(drives=False, tokens=f"{TOKENS};{line} invoices", token=other) as server:
@@ -235,7 +227,6 @@ async def test_token_of_another_pipeline_reads_no_rows() -> None:
             assert (await server.client.get(PATH + path)).status_code == code
 
 
-@pytest.mark.slow
 async def test_stale_rows_are_checked_and_listed_by_score() -> None:
     async with served(drives=False) as server:
         office = Office()

@@ -6,15 +6,11 @@ import csv
 import io
 from pathlib import Path
 
-import pytest
-
 from agentraft_ray import File, NonRetryableError, Step, StepContext, wrap
 from agentraft_ray.serve._auth import new_token
 from tests.serve.batches import plain, run_orders
 from tests.serve.served import BOSS, READER, TOKENS, served
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
-
-pytestmark = pytest.mark.slow
 
 
 def bearer(token: str) -> dict[str, str]:

@@ -82,7 +82,6 @@ def test_local_host_rejects_isolated_steps() -> None:
 # Runs.
 
 
-@pytest.mark.slow
 async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
     async with served() as server:
         client = server.client
@@ -162,7 +161,6 @@ async def test_answer_requires_configured_number_of_reviewers() -> None:
         ] == "booked: book"
 
 
-@pytest.mark.slow
 async def test_output_read_in_parts_has_one_digest() -> None:
     async with served() as server:
         await server.submit("odd", run_id="r", inputs={"n": "\u202e1"})
@@ -214,7 +212,6 @@ async def test_idempotency_key_deduplicates_and_detects_conflicts() -> None:
         assert "succeeded" in refused(gone, 410, "run-expired")
 
 
-@pytest.mark.slow
 async def test_run_list_is_paginated_and_filtered() -> None:
     async with served() as server:
         for number in range(7):
@@ -244,7 +241,6 @@ async def test_run_list_is_paginated_and_filtered() -> None:
             refused(await server.client.get("/v1/runs", params=query), 422, "invalid")
 
 
-@pytest.mark.slow
 async def test_runs_are_cancelled_denied_and_forked() -> None:
     async with served() as server:
         client = server.client
@@ -302,7 +298,6 @@ async def test_cancelled_or_failed_run_can_be_retried() -> None:
         assert "reopened" in [entry["kind"] for entry in log["entries"]]
 
 
-@pytest.mark.slow
 async def test_undecided_output_can_be_approved_after_failure() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     unsure = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "unsure")
@@ -345,7 +340,6 @@ async def test_run_ids_made_of_dots_work_in_paths() -> None:
             assert (await server.client.post(f"{path}/cancel")).status_code == 202
 
 
-@pytest.mark.slow
 async def test_unknown_runs_and_pipelines_return_clear_errors() -> None:
     async with served() as server:
         client = server.client
@@ -402,7 +396,6 @@ async def test_body_without_json_content_type_is_rejected() -> None:
             assert "Content-Type: application/json" in refused(answer, 415, "content-type")
 
 
-@pytest.mark.slow
 async def test_read_only_server_forwards_decisions_to_owner() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with (
@@ -420,7 +413,6 @@ async def test_read_only_server_forwards_decisions_to_owner() -> None:
         assert (await server.client.get("/v1/pipelines")).json() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -462,7 +454,6 @@ async def test_server_resumes_approved_run_started_by_script(
         )
 
 
-@pytest.mark.slow
 async def test_server_adopts_ownerless_runs() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with served(store) as server:
@@ -481,7 +472,6 @@ async def test_server_adopts_ownerless_runs() -> None:
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting"
 
 
-@pytest.mark.slow
 async def test_new_release_continues_runs_that_it_can(caplog: pytest.LogCaptureFixture) -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with served(store) as server:
@@ -499,7 +489,6 @@ async def test_new_release_continues_runs_that_it_can(caplog: pytest.LogCaptureF
 # Event streams.
 
 
-@pytest.mark.slow
 async def test_reconnected_stream_delivers_each_event_once() -> None:
     async with served() as server:
         await server.submit("shaky", run_id="r")
@@ -534,7 +523,6 @@ async def test_reconnected_stream_delivers_each_event_once() -> None:
         )
 
 
-@pytest.mark.slow
 async def test_idle_stream_sends_heartbeats_until_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -559,7 +547,6 @@ async def test_idle_stream_sends_heartbeats_until_shutdown(
     assert lines[0] == "retry: 1000"
 
 
-@pytest.mark.slow
 async def test_stream_limit_frees_slot_on_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -577,7 +564,6 @@ async def test_stream_limit_frees_slot_on_disconnect(
             assert answer.status_code == 200
 
 
-@pytest.mark.slow
 async def test_one_client_cannot_take_all_streams() -> None:
     async with (
         served(tokens=TOKENS, token=BOSS, max_streams=7) as server,
@@ -597,7 +583,6 @@ async def test_one_client_cannot_take_all_streams() -> None:
             assert answer.status_code == 200
 
 
-@pytest.mark.slow
 async def test_change_feed_lists_changed_runs() -> None:
     async with served() as server, server.client.stream("GET", "/v1/changes") as answer:
         updates = frames_of(answer)
@@ -622,7 +607,6 @@ async def test_change_feed_lists_changed_runs() -> None:
 # Authentication and authorization.
 
 
-@pytest.mark.slow
 async def test_missing_or_invalid_token_is_rejected() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
@@ -656,7 +640,6 @@ async def test_missing_or_invalid_token_is_rejected() -> None:
             assert (await anonymous.get("/")).status_code == 200
 
 
-@pytest.mark.slow
 async def test_app_under_path_prefix_requires_token() -> None:
     app = create_app(ServeSettings(tokens=SecretStr(TOKENS)), nullcontext)
     async with (
@@ -674,7 +657,6 @@ async def test_app_under_path_prefix_requires_token() -> None:
         assert (await client.get("/x/healthz")).status_code == 200
 
 
-@pytest.mark.slow
 async def test_token_scopes_are_enforced() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
@@ -724,7 +706,6 @@ async def test_token_scopes_are_enforced() -> None:
         assert made[0] != made[1], "idempotency keys are per client"
 
 
-@pytest.mark.slow
 async def test_local_server_rejects_foreign_host_and_origin() -> None:
     async with served() as server:
         for host in ("evil.example", "evil.example:80", ""):
@@ -743,7 +724,6 @@ async def test_local_server_rejects_foreign_host_and_origin() -> None:
         ).status_code == 200
 
 
-@pytest.mark.slow
 async def test_loopback_server_requires_generated_token() -> None:
     """Other local users, a step's tools and proxied requests can all reach a loopback server."""
     async with served() as server, httpx.AsyncClient(base_url=server.url) as anonymous:
@@ -927,7 +907,6 @@ async def test_token_can_be_restricted_to_pipelines() -> None:
         assert (await server.client.post("/v1/runs/memo/cancel")).status_code == 202
 
 
-@pytest.mark.slow
 async def test_proxy_header_identifies_user() -> None:
     async with served(
         tokens=TOKENS, token=BOSS, proxy_token="boss", proxy_header="X-Auth-User"
@@ -959,7 +938,6 @@ async def test_proxy_header_identifies_user() -> None:
 # Limits.
 
 
-@pytest.mark.slow
 async def test_size_and_run_limits_are_enforced() -> None:
     async with served(max_body_bytes=1_000) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
@@ -990,7 +968,6 @@ async def test_size_and_run_limits_are_enforced() -> None:
         assert answer.headers["retry-after"] == "1"
 
 
-@pytest.mark.slow
 async def test_responses_have_security_headers() -> None:
     async with served() as server:
         for path in ("/", "/static/index.html", "/v1/runs", "/v1/nothing", "/healthz"):

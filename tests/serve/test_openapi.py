@@ -37,7 +37,6 @@ _ARGUMENTS = (
 )
 
 
-@pytest.mark.slow
 async def test_every_operation_has_id_description_and_auth() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         document = (await server.client.get("/v1/openapi.json")).json()
@@ -60,7 +59,6 @@ async def test_every_operation_has_id_description_and_auth() -> None:
     assert len({operation["operationId"] for _, _, operation in operations}) == len(operations)
 
 
-@pytest.mark.slow
 async def test_server_conforms_to_openapi_document(
     tmp_path: Path,
 ) -> None:

@@ -72,7 +72,6 @@ async def output(server: Served, step: str) -> Any:
     return (await server.client.get("/v1/runs/r/output", params={"step": step})).json()["value"]
 
 
-@pytest.mark.slow
 async def test_long_question_is_abbreviated_only_in_lists() -> None:
     text = "0123456789" * 100_000 + " The end?"
     async with served(pipelines=PIPELINES) as server:
@@ -94,7 +93,6 @@ async def test_long_question_is_abbreviated_only_in_lists() -> None:
         assert (await server.client.get("/v1/runs/r/audit")).json()["problems"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_child_served", [False, True])
 @pytest.mark.parametrize("through", ["parent", "child"])
 @pytest.mark.parametrize(("pipeline", "step"), [("trips", "plan"), ("tours", "tour")])
@@ -141,7 +139,6 @@ async def test_child_run_id_selects_between_identical_questions() -> None:
         assert sorted(await output(server, "two_trips")) == ["booked: book", "booked: wait"]
 
 
-@pytest.mark.slow
 async def test_resent_answer_is_not_applied_to_the_next_child_run() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [first] = await waiting(server, "serial")

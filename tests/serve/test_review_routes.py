@@ -32,7 +32,6 @@ async def waiting(server: Served, run_id: str, other_than: str = "") -> str:
     return f"/v1/review/{run_id}/{run['waits'][0]['id']}"
 
 
-@pytest.mark.slow
 async def test_reviewers_claim_and_decide_within_their_permissions() -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob")
     eve, third = new_token("eve", ["read"])
@@ -86,7 +85,6 @@ async def test_reused_idempotency_key_does_not_confirm_another_edit() -> None:
             assert response.status_code == status
 
 
-@pytest.mark.slow
 async def test_batch_filter_reveals_nothing_about_other_pipelines() -> None:
     token, line = new_token("bob")
     async with served(drives=False, tokens=f"{line} votes", token=token) as server:
@@ -123,7 +121,6 @@ async def test_finding_and_correction_need_a_reason_and_a_scope() -> None:
         ] == "Hi"
 
 
-@pytest.mark.slow
 async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob")
     write_receipts(tmp_path / "old", 2)
@@ -153,7 +150,6 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert "has changed" in (await get(own)).json()["detail"]
 
 
-@pytest.mark.slow
 async def test_labels_and_entered_outputs_have_the_permissions_of_the_inbox() -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob", ["read", "operate"])
     step = Step("share", lambda ctx: {"share": 6 // ctx.task.inputs["n"]}, approve_before=True)
@@ -192,7 +188,6 @@ DESK = Payables()
 payables = Pipeline([DESK.read(), nested(DESK.pay("question"), 1)], "payables")
 
 
-@pytest.mark.slow
 async def test_sending_a_parent_back_needs_access_to_its_pipeline() -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob")
     pipelines = {"payables": f"{__name__}:payables"}
@@ -217,7 +212,6 @@ async def test_sending_a_parent_back_needs_access_to_its_pipeline() -> None:
 replies = Pipeline([Step("reply", lambda ctx: f"Hint: {ctx.hint}", needs_approval=True)], "replies")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["inbox", "run"])
 async def test_rejection_removes_an_earlier_note(route: str) -> None:
     async with served(pipelines={"replies": f"{__name__}:replies"}) as server:

@@ -24,7 +24,6 @@ AUDITS = 8
 _STOP_S = 60.0
 
 
-@pytest.mark.slow
 @pytest.mark.server
 def test_concurrent_audits_use_bounded_memory(tmp_path: Path) -> None:
     """Each audit reads a 30 MB log, and the client never reads the large responses."""

@@ -28,7 +28,6 @@ async def trace(server: Served, run_id: str, step: str, **params: int) -> Any:
     return response.json()
 
 
-@pytest.mark.slow
 async def test_trace_shows_rejected_and_committed_attempts() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.status(await server.submit("desk", run_id="a"), "succeeded")

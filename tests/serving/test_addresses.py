@@ -26,8 +26,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import VLLMVerifier
 from tests.serving.test_served_models import adapter, model, weights
 
-pytestmark = pytest.mark.slow
-
 OTHER_WEIGHTS = weights()[:-1] + b"\x01"
 
 

@@ -47,7 +47,6 @@ def served(path: Path, **options: Any) -> tuple[VLLMVerifier, SupervisedServer]:
     return verifier, local_engines().server(verifier.engines()[0])
 
 
-@pytest.mark.slow
 async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
     verifier, server = served(path)
     assert (await verifier.verify(request("an apple"))).kind is VerdictKind.REJECT
@@ -61,7 +60,6 @@ async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
     await until(lambda: not alive(second), "the end of the second group")
 
 
-@pytest.mark.slow
 async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None:
     (path / "crash").write_text("ValueError: 2 GiB KV cache is needed.")
     verifier, server = served(path)
@@ -76,7 +74,6 @@ async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None
     assert (await verifier.verify(request())).passed
 
 
-@pytest.mark.slow
 async def test_failed_server_restart_is_reported_as_server_error(path: Path) -> None:
     verifier, server = served(path)
     await verifier.start()
@@ -92,7 +89,6 @@ async def test_slow_server_startup_times_out(path: Path) -> None:
         await served(path, startup_timeout_s=0.1)[0].start()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["step", "call", "guard"])
 async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
     path: Path, place: str, monkeypatch: pytest.MonkeyPatch
@@ -116,7 +112,6 @@ async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
             assert (await run).success
 
 
-@pytest.mark.slow
 async def test_start_that_a_neighbour_disturbs_is_repeated(path: Path) -> None:
     (path / "crash").write_text("AssertionError: Error in memory profiling.")
     started = asyncio.create_task(served(path)[0].start())
@@ -154,7 +149,6 @@ async def test_cancellation_aborts_the_request(path: Path) -> None:
     await until(lambda: "aborted" in events(path), "the abort")
 
 
-@pytest.mark.slow
 async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     verifier, server = served(path)
     await verifier.start()
@@ -168,7 +162,6 @@ async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPat
     assert (await verifier.verify(request())).passed
 
 
-@pytest.mark.slow
 async def test_server_ends_when_its_owner_is_killed(path: Path) -> None:
     program = f"""
 import os, time
@@ -193,7 +186,6 @@ os._exit(0)
     assert not Path(folder).exists()
 
 
-@pytest.mark.slow
 async def test_servers_on_one_gpu_start_one_at_a_time(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,7 +201,6 @@ async def test_servers_on_one_gpu_start_one_at_a_time(
     await second.start()
 
 
-@pytest.mark.slow
 async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
     path: Path, tmp_path: Path
 ) -> None:

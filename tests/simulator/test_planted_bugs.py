@@ -9,7 +9,6 @@ from tests.simulator.mutants import BUGS
 from tests.simulator.planted_seeds import first_violation
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     outcome = first_violation("cluster", bug)

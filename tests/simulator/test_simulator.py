@@ -44,7 +44,6 @@ def test_invariants_hold_on_a_few_seeds(kind: str) -> None:
     assert [repeat_command(seed, kind=kind) for seed in broken] == []
 
 
-@pytest.mark.slow
 def test_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed)}"
@@ -54,7 +53,6 @@ def test_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.slow
 def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     smoke: list[Outcome],
 ) -> None:
@@ -126,7 +124,6 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     assert sorted(expected - (+seen).keys()) == []
 
 
-@pytest.mark.slow
 def test_same_seed_gives_same_digest(smoke: list[Outcome]) -> None:
     assert [simulate(seed).digest for seed in SMOKE_SEEDS[:40]] == [
         outcome.digest for outcome in smoke[:40]
@@ -134,7 +131,6 @@ def test_same_seed_gives_same_digest(smoke: list[Outcome]) -> None:
     assert len({outcome.digest for outcome in smoke}) == len(smoke)
 
 
-@pytest.mark.slow
 def test_digest_does_not_depend_on_python_hash_seed(
     smoke: list[Outcome],
 ) -> None:
@@ -155,7 +151,6 @@ def test_digest_does_not_depend_on_python_hash_seed(
         assert found.stdout.strip() == str([outcome.digest for outcome in smoke[:25]])
 
 
-@pytest.mark.slow
 def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Faults, "drawn", classmethod(lambda _cls, _rng: NO_FAULTS))
     for seed in range(40):
@@ -186,13 +181,11 @@ def test_each_fault_is_enabled_for_only_some_seeds() -> None:
         assert all(0 <= getattr(faults, field.name) <= 1 for faults in drawn)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", QUICK_BUGS)
 def test_common_planted_bug_is_caught_within_60_seeds(bug: str) -> None:
     assert any(simulate(seed, bug).invariant for seed in range(60))
 
 
-@pytest.mark.slow
 def test_planted_bug_is_unpatched_after_use() -> None:
     before = simulate(3).digest
     for bug in BUGS:
@@ -219,7 +212,6 @@ def test_passing_seeds_print_event_counts(capsys: pytest.CaptureFixture[str]) ->
     assert "StepCommitted" in printed
 
 
-@pytest.mark.slow
 def test_refused_start_rejects_no_output() -> None:
     outcome = simulate(780185)
     assert not outcome.invariant, outcome.what

@@ -19,7 +19,6 @@ async def run(store: InMemoryCheckpointStore) -> dict[str, bytes]:
     return store._tables["batch.rows"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("field", ["r0", "s0", "head"])
 async def test_field_of_another_batch_is_rejected(field: str) -> None:
     store = InMemoryCheckpointStore()
@@ -35,7 +34,6 @@ async def test_swapped_rows_are_rejected() -> None:
         await run(store)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("prefixes", [("r1",), ("s0",), ("k",), ("k", "i0"), ("k", "r0", "r1")])
 async def test_removed_fields_are_detected(prefixes: tuple[str, ...]) -> None:
     table = await run(store := InMemoryCheckpointStore())

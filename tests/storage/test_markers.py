@@ -10,7 +10,6 @@ from tests.storage.scenario import markers_in, use_everything, world_in
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
-@pytest.mark.slow
 async def test_plain_store_has_every_marker_except_the_secret(tmp_path: Path) -> None:
     async with world_in(tmp_path) as world:
         names = await use_everything(world)
@@ -31,7 +30,6 @@ async def test_encrypted_store_has_no_marker(
     assert markers_in(world.exports, {"card", "row"}) == {"row"}
 
 
-@pytest.mark.slow
 async def test_erased_markers_are_gone(tmp_path: Path) -> None:
     async with world_in(tmp_path) as world:
         with redis.Redis.from_url(world.store.url) as server:

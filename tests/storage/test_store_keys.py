@@ -48,7 +48,6 @@ async def error_of_run(store: RedisCheckpointStore, run_id: str) -> str:
         return (await coordinator.run(Task("Greet", id=run_id))).error or ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [
@@ -112,7 +111,6 @@ def test_store_object_has_one_cipher() -> None:
         wrap(ECHO, store=store, encryption_key=NEW)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["private.toml", "agentraft.toml", "pyproject.toml"])
 async def test_key_is_read_from_a_settings_file(
     name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

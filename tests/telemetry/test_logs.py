@@ -105,7 +105,6 @@ def test_multiline_message_is_logged_as_one_line() -> None:
     assert json.loads(line)["message"].startswith('two\nlines "quoted" <object')
 
 
-@pytest.mark.slow
 def test_log_calls_about_a_run_pass_run_id_in_extra() -> None:
     """Search the source for log calls that mention a run id but do not pass `extra`."""
     wrong = []

@@ -297,7 +297,6 @@ async def test_log_has_no_trace_context_without_provider() -> None:
     assert current_trace() == ""
 
 
-@pytest.mark.slow
 def test_run_without_tracing_does_not_import_opentelemetry() -> None:
     script = (
         "import sys, asyncio\nfrom agentraft_ray import wrap, Pipeline, Step, Task\n"

@@ -9,8 +9,6 @@ import pytest
 from agentraft_ray import Price
 from agentraft_ray.testing.model_server import Bill, JobQueue, ModelServer, ProviderRequest, Reply
 
-pytestmark = pytest.mark.slow
-
 TEXTS = {"a": "Hello", "b": "Invalid", "c": "Late"}
 
 

@@ -18,7 +18,6 @@ ARGUMENTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("checker", ARGUMENTS)
 def test_type_checker_rejects_only_marked_lines(checker: str) -> None:
     pytest.importorskip(checker)

@@ -32,7 +32,6 @@ def test_identity_is_that_of_0_7(provider: str) -> None:
     )
 
 
-@pytest.mark.slow
 async def test_waiting_row_gets_the_new_judge(monkeypatch: pytest.MonkeyPatch) -> None:
     store = InMemoryCheckpointStore()
     step = Step("write", write, goal="Report", needs_approval=True)

@@ -13,7 +13,7 @@ from tests.checkpoint.servers import binaries, running
 from tests.upgrade import dumps
 from tests.upgrade.v0_7_agents import desk
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 STORE = Path(desk.__file__).with_name("store.txt")
 

@@ -15,7 +15,7 @@ from tests.checkpoint.servers import binaries, running
 from tests.upgrade import dumps
 from tests.upgrade.v0_7 import letters
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 DUMP = Path(letters.__file__).with_name("runs.txt")
 RUNS = ["decided", "drained", "killed", "parent", "waiting"]

@@ -18,7 +18,7 @@ from tests.checkpoint.servers import binaries, running
 from tests.upgrade import dumps
 from tests.upgrade.v0_7 import shop
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 RELEASED = Path(shop.__file__).parent
 REPLY_USD = (900 * 1 + 100 * 5) / 1e6

@@ -30,8 +30,6 @@ from tests.batch.jobs.world import (
 )
 from tests.documents import picture, text_pdf
 
-pytestmark = pytest.mark.slow
-
 GEMINI = "gemini:gemini-3.5-flash-lite"
 
 
@@ -63,6 +61,7 @@ async def test_first_replies_come_from_one_job_and_the_rest_is_live(
     world.check_bill(status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [CLAUDE, "anthropic:claude-3-7-sonnet-20250219"])
 async def test_row_and_its_run_book_half_the_list_price(world: World, model: str) -> None:
     pytest.importorskip("genai_prices")
@@ -80,6 +79,7 @@ async def test_row_and_its_run_book_half_the_list_price(world: World, model: str
     assert not any(entry.replies for entry in entries)
 
 
+@pytest.mark.slow
 async def test_vote_buys_its_first_samples_from_both_providers(world: World) -> None:
     def script(request: ProviderRequest) -> Reply:
         disputes = request.provider == "openai" and number_in(request) == 3
@@ -95,6 +95,7 @@ async def test_vote_buys_its_first_samples_from_both_providers(world: World) -> 
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_judge_is_live_and_reads_the_bought_reply(world: World) -> None:
     def script(request: ProviderRequest) -> Reply:
         return Reply(verdict=PASS) if "You judge" in request.system else echo(request)
@@ -107,6 +108,7 @@ async def test_judge_is_live_and_reads_the_bought_reply(world: World) -> None:
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_voter_without_jobs_stays_live(world: World) -> None:
     prompt = llm(
         "Read {text}",
@@ -121,6 +123,7 @@ async def test_voter_without_jobs_stays_live(world: World) -> None:
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_one_model_twice_in_a_vote_gets_two_samples(world: World) -> None:
     world.server.script = inventing()
     step = read(None, vote=Vote([CLAUDE, CLAUDE]))
@@ -130,6 +133,7 @@ async def test_one_model_twice_in_a_vote_gets_two_samples(world: World) -> None:
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_fork_buys_fresh_replies(world: World) -> None:
     world.server.script = inventing()
     batch = await world.batch(table(4), read())
@@ -141,6 +145,7 @@ async def test_fork_buys_fresh_replies(world: World) -> None:
     world.check_bill(status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("canary", "kind"), [(5, "canary"), (None, "failure_rate")])
 async def test_broken_prompt_buys_no_job(world: World, canary: int | None, kind: str) -> None:
     step = read(verifier=lambda output: False, max_retries=0)
@@ -151,6 +156,7 @@ async def test_broken_prompt_buys_no_job(world: World, canary: int | None, kind:
     assert world.job_sizes == []
 
 
+@pytest.mark.slow
 @both_providers
 async def test_pdfs_and_images_go_into_jobs_that_are_split_by_size(
     world: World, model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -175,6 +181,7 @@ async def test_pdfs_and_images_go_into_jobs_that_are_split_by_size(
     world.check_bill(status)
 
 
+@pytest.mark.slow
 @both_providers
 async def test_reply_that_is_cut_off_is_booked_and_requested_live(world: World, model: str) -> None:
     def script(request: ProviderRequest) -> Reply:
@@ -191,6 +198,7 @@ async def test_reply_that_is_cut_off_is_booked_and_requested_live(world: World, 
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_job_has_the_output_limit_that_live_replies_have_needed(world: World) -> None:
     def script(request: ProviderRequest) -> Reply:
         if request.body["max_tokens"] < 5_000:
@@ -204,6 +212,7 @@ async def test_job_has_the_output_limit_that_live_replies_have_needed(world: Wor
     world.check_bill(status)
 
 
+@pytest.mark.slow
 async def test_job_uses_the_format_that_the_server_has_accepted(world: World) -> None:
     def script(request: ProviderRequest) -> Reply:
         is_rejected = request.mechanism == "schema"
@@ -215,6 +224,7 @@ async def test_job_uses_the_format_that_the_server_has_accepted(world: World) ->
     assert [request.mechanism for request in world.in_jobs] == ["json"] * 3
 
 
+@pytest.mark.slow
 async def test_line_separators_in_a_reply_survive(world: World) -> None:
     text = "one\u2028two\x85three"
     world.server.script = lambda _: Reply(text=text)
@@ -227,6 +237,7 @@ async def test_line_separators_in_a_reply_survive(world: World) -> None:
     assert world.job_sizes == [1, 1]
 
 
+@pytest.mark.slow
 async def test_row_whose_own_budget_lacks_the_prompt_buys_nothing(world: World) -> None:
     rows = [*table(3), {"id": 3, "text": "#3 " + "long " * 2_000}]
     coordinator = await world.coordinator(read(), budget=Budget(tokens=1_000))
@@ -234,6 +245,7 @@ async def test_row_whose_own_budget_lacks_the_prompt_buys_nothing(world: World) 
     assert (status.succeeded, status.failed, world.job_sizes) == (3, 1, [2])
 
 
+@pytest.mark.slow
 async def test_plan_says_which_requests_go_into_jobs(world: World) -> None:
     steps = [
         read(),
@@ -256,6 +268,7 @@ async def test_plan_says_which_requests_go_into_jobs(world: World) -> None:
     assert (await (await world.batch(table(2), *steps, provider_jobs=False)).plan()).jobs == ()
 
 
+@pytest.mark.slow
 async def test_option_needs_a_durable_store_and_a_suitable_step(world: World) -> None:
     async with wrap(Pipeline([read()]), store="memory") as coordinator:
         with pytest.raises(InvalidConfig, match="needs a durable store"):
@@ -268,6 +281,7 @@ async def test_option_needs_a_durable_store_and_a_suitable_step(world: World) ->
     assert not world.server.requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "url"),
     [

@@ -16,8 +16,6 @@ from benchmarks.datasets import documents
 from benchmarks.datasets.command import DATA_SETS
 from benchmarks.datasets.sources import digest
 
-pytestmark = pytest.mark.slow
-
 NAMES = ("a", "b", "c", "d")
 
 

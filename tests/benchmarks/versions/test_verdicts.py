@@ -5,15 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from benchmarks.__main__ import main
 from benchmarks.versions.histories import History
 
 SAMPLE = 6
 
 
-@pytest.mark.slow
 def test_verdicts_are_counted(tmp_path: Path) -> None:
     rows = [
         {
@@ -39,7 +36,6 @@ def test_verdicts_are_counted(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
 def test_sample_of_the_histories(tmp_path: Path) -> None:
     histories = [History.draw(seed) for seed in range(SAMPLE)]
     assert {history.source for history in histories} == {"batch", "collected"}

@@ -54,7 +54,7 @@ from tests.checkpoint.archive.batches import (
 from tests.checkpoint.archive.runs import Crash, Open, listed
 from tests.checkpoint.servers import TestServer, binaries, running
 
-pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.usefixtures("forced")]
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("forced")]
 
 READ = Step("read", read_text)
 MARKERS = [*map(marker, range(ROWS))]
@@ -99,6 +99,7 @@ async def test_backup_continues_after_a_later_night(
     assert bank.has_paid_once(ROWS + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limits",
     [Limits(backup_window_s=1), Limits(archive_retention_s=1)],
@@ -117,6 +118,7 @@ async def test_superseded_page_goes_after_the_window(
     assert await outputs(batch_of(start(READ))) == ["edited", *MARKERS[1:]]
 
 
+@pytest.mark.slow
 async def test_no_file_stays_without_a_window(
     start: Wrap, open_store: Open, tmp_path: Path
 ) -> None:
@@ -127,6 +129,7 @@ async def test_no_file_stays_without_a_window(
         assert len(page_files(tmp_path)) == 1
 
 
+@pytest.mark.slow
 async def test_short_job_deletes_old_files(start: Wrap, server: TestServer, tmp_path: Path) -> None:
     await batch_of(start(READ), rows()).run()
     [first] = page_files(tmp_path)
@@ -137,6 +140,7 @@ async def test_short_job_deletes_old_files(start: Wrap, server: TestServer, tmp_
     assert first not in page_files(tmp_path)
 
 
+@pytest.mark.slow
 async def test_superseded_page_goes_with_its_batch(start: Wrap, tmp_path: Path) -> None:
     await batch_of(start(READ), rows()).run()
     await batch_of(start(READ), edited(0)).run()
@@ -146,6 +150,7 @@ async def test_superseded_page_goes_with_its_batch(start: Wrap, tmp_path: Path) 
     assert not find_in_files("marker", tmp_path)
 
 
+@pytest.mark.slow
 async def test_backup_can_retry_a_run_that_was_retried_since(
     open_store: Open, server: TestServer, tmp_path: Path
 ) -> None:
@@ -164,6 +169,7 @@ async def test_backup_can_retry_a_run_that_was_retried_since(
     assert len(page_files(tmp_path)) == 1
 
 
+@pytest.mark.slow
 async def test_query_has_a_page_whose_seal_the_server_has_lost(
     start: Wrap, server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +192,7 @@ async def test_query_has_a_page_whose_seal_the_server_has_lost(
 # --- Another archive ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_default", [False, True])
 async def test_other_archive_takes_nothing(
     start: Wrap, tmp_path: Path, is_default: bool, caplog: pytest.LogCaptureFixture
@@ -202,6 +209,7 @@ async def test_other_archive_takes_nothing(
         assert await outputs(batch_of(coordinator)) == ["edited", *MARKERS[1:], marker(ROWS)]
 
 
+@pytest.mark.slow
 async def test_absent_volume_gets_no_page_and_forgets_none(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -217,6 +225,7 @@ async def test_absent_volume_gets_no_page_and_forgets_none(
     assert len(page_files(archive)) == 1
 
 
+@pytest.mark.slow
 async def test_moved_archive_is_adopted(start: Wrap, open_store: Open, tmp_path: Path) -> None:
     await batch_of(start(READ), rows()).run()
     moved = (tmp_path / "archive").rename(tmp_path / "moved")
@@ -231,6 +240,7 @@ async def test_moved_archive_is_adopted(start: Wrap, open_store: Open, tmp_path:
 # --- Erasure ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_encrypted", [False, True])
 async def test_restored_store_repeats_its_erasures(
     start: Wrap, bank: Bank, server: TestServer, tmp_path: Path, is_encrypted: bool
@@ -269,6 +279,7 @@ async def test_restored_store_repeats_its_erasures(
     assert not [run_id for run_id in await listed(coordinator.client) if second.run_id in run_id]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", [{"1"}, {"1", "2"}], ids=["alone", "in a shared file"])
 async def test_row_whose_archived_run_is_blank_never_runs_again(
     start: Wrap, bank: Bank, server: TestServer, tmp_path: Path, failing: set[str]
@@ -294,6 +305,7 @@ async def test_row_whose_archived_run_is_blank_never_runs_again(
     assert not copies(marker(1), server, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_erasure_of_a_run_or_a_batch_is_repeated(
     start: Wrap, open_store: Open, server: TestServer, tmp_path: Path, is_deleted: bool
@@ -313,6 +325,7 @@ async def test_erasure_of_a_run_or_a_batch_is_repeated(
             shutil.rmtree(tmp_path / "archive", ignore_errors=True)
 
 
+@pytest.mark.slow
 async def test_row_that_is_removed_from_the_server_is_not_taken_for_erased(
     start: Wrap, bank: Bank, server: TestServer
 ) -> None:
@@ -325,6 +338,7 @@ async def test_row_that_is_removed_from_the_server_is_not_taken_for_erased(
         await outputs(batch_of(start()))
 
 
+@pytest.mark.slow
 async def test_adoption_and_erasure_continue_after_a_crash_at_every_point(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -357,6 +371,7 @@ async def test_adoption_and_erasure_continue_after_a_crash_at_every_point(
     assert point >= 14
 
 
+@pytest.mark.slow
 async def test_erasure_and_pruning_read_each_index_a_few_times(
     start: Wrap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -381,6 +396,7 @@ async def test_erasure_and_pruning_read_each_index_a_few_times(
     assert max(reads.values()) <= 3
 
 
+@pytest.mark.slow
 async def test_seal_and_backlog_check_do_not_read_the_whole_catalog(
     start: Wrap, server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -401,6 +417,7 @@ async def test_seal_and_backlog_check_do_not_read_the_whole_catalog(
 # --- Missing files ---
 
 
+@pytest.mark.slow
 async def test_missing_page_affects_only_its_rows(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -443,6 +460,7 @@ async def test_missing_page_affects_only_its_rows(
     assert ran[str(PAGE_ROWS)] == 2
 
 
+@pytest.mark.slow
 async def test_erasure_reaches_logs_that_were_missing(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -458,6 +476,7 @@ async def test_erasure_reaches_logs_that_were_missing(
     assert not copies(marker(1), server, tmp_path)
 
 
+@pytest.mark.slow
 async def test_doctor_checks_the_runs_beside_an_erased_one(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -475,6 +494,7 @@ async def test_doctor_checks_the_runs_beside_an_erased_one(
     assert (await check())["is_sound"]
 
 
+@pytest.mark.slow
 async def test_rows_of_a_missing_page_do_not_return_under_other_ids(
     start: Wrap, bank: Bank, tmp_path: Path
 ) -> None:
@@ -485,6 +505,7 @@ async def test_rows_of_a_missing_page_do_not_return_under_other_ids(
     assert bank.paid.total() == ROWS
 
 
+@pytest.mark.slow
 async def test_fork_without_the_logs_is_an_error(start: Wrap, bank: Bank, tmp_path: Path) -> None:
     await batch_of(start(), rows()).run()
     [logs] = tmp_path.rglob("*.parquet")
@@ -498,6 +519,7 @@ async def test_fork_without_the_logs_is_an_error(start: Wrap, bank: Bank, tmp_pa
     assert set(bank.steps.values()) == {1}
 
 
+@pytest.mark.slow
 async def test_empty_store_warns_before_it_pays_again(
     start: Wrap, bank: Bank, server: TestServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -523,6 +545,7 @@ async def test_empty_store_warns_before_it_pays_again(
     assert seen == [1, 2]
 
 
+@pytest.mark.slow
 async def test_adoption_keeps_the_only_copy_of_a_batch(
     start: Wrap, server: TestServer, tmp_path: Path
 ) -> None:
@@ -573,6 +596,7 @@ async def run_command(server: TestServer, archive: str, *arguments: str) -> dict
     return json.loads(result.stdout)
 
 
+@pytest.mark.slow
 async def test_procedure_of_the_guide_on_s3(
     start: Wrap, open_store: Open, bank: Bank, s3: str, tmp_path: Path
 ) -> None:

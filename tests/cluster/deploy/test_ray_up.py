@@ -24,7 +24,6 @@ def test_config_is_valid_and_requires_a_token() -> None:
     assert config["provider"]["use_internal_ips"] is True
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_nodes_issue_valid_certificates(tmp_path: Path) -> None:
     text = CONFIG.read_text().replace("/home/ray", str(tmp_path))

@@ -94,7 +94,6 @@ async def test_job_does_not_resume_batch_paused_while_awaiting_approval(
             assert await running == FINAL_EXIT_CODE
 
 
-@pytest.mark.slow
 async def test_job_does_not_poll_logs_while_its_driver_is_running() -> None:
     is_open = asyncio.Event()
 
@@ -126,7 +125,6 @@ def test_cancel_command_succeeds_without_head_or_batch(
     assert last_report(result.stdout) == JobReport("tickets", "pending")
 
 
-@pytest.mark.slow
 async def test_cancel_job_finds_executions_whose_jobs_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

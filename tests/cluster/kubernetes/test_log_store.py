@@ -186,7 +186,6 @@ class TestRestrictedUser(StoreConformance):
             return [key.decode() for key in client.scan_iter() if not key.startswith(b"agentraft:")]
 
 
-@pytest.mark.slow
 async def test_server_restarts_after_a_torn_write() -> None:
     settings = dict(
         line.split(maxsplit=1)

@@ -58,7 +58,6 @@ def command_of(resource: AgentRaftBatch) -> list[str]:
     return list(pod["spec"]["containers"][0]["command"])
 
 
-@pytest.mark.slow
 def test_objects_match_their_schemas() -> None:
     for item in [*OBJECTS, *generate_secrets(CLUSTER)]:
         if item["kind"] in SCHEMAS:
@@ -123,7 +122,6 @@ def test_gpu_pool_has_its_image_and_gpus() -> None:
     assert "gpu" not in json.dumps(render_cluster(cluster()))
 
 
-@pytest.mark.slow
 def test_autoscaler_knows_a_gpu_pool_without_pods() -> None:
     from ray.autoscaler._private.kuberay.autoscaling_config import (
         _derive_autoscaling_config_from_ray_cr,

@@ -22,7 +22,6 @@ def kubernetes(*arguments: object) -> list[Any]:
     return list(yaml.safe_load_all(result.stdout))
 
 
-@pytest.mark.slow
 def test_output_dir_has_one_file_for_each_component(tmp_path: Path) -> None:
     assert kubernetes("render", *EXAMPLES, "--output-dir", tmp_path / "out") == []
     names = ["network-policy", "log-store", "gcs-store", "ray-cluster", "batch-tickets"]

@@ -41,7 +41,6 @@ async def coordinator() -> AsyncIterator[Coordinator]:
         yield found
 
 
-@pytest.mark.slow
 async def test_labels_are_stored_and_measure_a_shadow_verifier(coordinator: Coordinator) -> None:
     audit = Audit(coordinator.client, "tickets")
     await audit.draw()
@@ -71,7 +70,6 @@ async def test_labels_are_stored_and_measure_a_shadow_verifier(coordinator: Coor
         await audit.estimate(shadow=shadow)
 
 
-@pytest.mark.slow
 async def test_new_rows_require_a_new_sample_that_keeps_labels(coordinator: Coordinator) -> None:
     audit = Audit(coordinator.client, "tickets")
     await audit.draw()
@@ -120,7 +118,6 @@ async def test_audit_rejects_missing_batch_or_sample_and_invalid_labels(
         await Audit(coordinator.client, "empty").draw()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["fork", "retry", "input"])
 async def test_repair_leads_to_an_independent_sample(repair: str) -> None:
     async def answer(ctx: StepContext) -> str:
@@ -151,7 +148,6 @@ async def test_repair_leads_to_an_independent_sample(repair: str) -> None:
             assert (found.size, found.is_outdated) == (40, False)
 
 
-@pytest.mark.slow
 async def test_output_stays_in_the_audit_if_its_repair_fails(coordinator: Coordinator) -> None:
     broken = Pipeline(
         [Step("read", lambda _: 1 / 0), Step("reply", reply)], coordinator.compiled.pipeline.name

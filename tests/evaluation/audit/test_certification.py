@@ -11,7 +11,6 @@ from agentraft_ray.evaluation._audit.policies import Policy
 RIGHT, WRONG = LabelledResult(True, False, 1), LabelledResult(True, True, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [0.02, 0.1, 0.5])
 def test_risk_holds_if_labelling_stops_at_the_first_certificate(limit: float) -> None:
     """Compute the exact probability for a policy whose error rate equals the limit."""

@@ -119,7 +119,6 @@ def moody(request: Any) -> VerificationResult:
     return replace(verdict, cost=Cost(usd=0.5))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "margin"), SHAPES)
 async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | None) -> None:
     vote = Vote(voters=voters, margin=margin, key=keys.number)
@@ -143,7 +142,6 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
         assert unknown <= (len(tasks) / 4 if stages[1:] == (("x",), ("x",)) else 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "margin"), SHAPES)
 async def test_stored_samples_give_the_draws_of_new_calls(voters: Any, margin: int | None) -> None:
     vote = Vote(voters=voters, margin=margin, key=keys.number)
@@ -169,7 +167,6 @@ async def misread_one_field(ctx: StepContext) -> dict[str, Any]:
     return {"why": ctx.voter} | {name: 2 if name == wrong else it for name, it in fields.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "voters", "margin"),
     [(misread, *SHAPES[0]), (misread, *SHAPES[1]), (misread_one_field, *SHAPES[1])],
@@ -189,7 +186,6 @@ async def test_audit_replays_votes_by_field(read: Any, voters: Any, margin: int 
         assert sorted(one[:2] for one in replayed) == sorted(expected), stages
 
 
-@pytest.mark.slow
 async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
     async with audited(range(-2, 20)) as (coordinator, audit):
         for _ in range(2):
@@ -211,7 +207,6 @@ async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
         under(STEP, path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["a"])])
 async def test_threshold_is_certified(vote: Vote | None) -> None:
     def doubt(request: Any) -> VerificationResult:
@@ -260,7 +255,6 @@ async def label_rows(audit: Audit, count: int | None = None) -> None:
         await audit.label(item.run_id, value=item.inputs["n"])
 
 
-@pytest.mark.slow
 async def test_sample_grows_within_one_try() -> None:
     async with audited(range(12)) as (coordinator, audit):
         await audit.draw(coordinator, size=2)
@@ -284,7 +278,6 @@ async def test_labels_count_up_to_the_first_gap() -> None:
         assert await counted(audit) == (1, 4)
 
 
-@pytest.mark.slow
 async def test_labels_from_before_a_change_do_not_certify() -> None:
     changed = coordinator_for(replace(STEP, version="2"))
     async with audited(range(6), answer_column=None) as (coordinator, audit):
@@ -315,7 +308,6 @@ async def test_training_rows_do_not_certify() -> None:
         assert await counted(audit) == (1, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("column", ["id", "ticket"])
 async def test_training_rows_do_not_certify_in_another_batch(column: str) -> None:
     async def audit_of(name: str, size: int, ids: str) -> Audit:
@@ -350,7 +342,6 @@ async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
             await audit.calibrate(0.5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["a"])])
 async def test_corrections_neither_certify_nor_become_cases(vote: Vote | None) -> None:
     step = Step("count", count, vote=vote, needs_approval=True, version="1")
@@ -424,7 +415,6 @@ async def test_repeated_row_of_unknown_code_does_not_certify() -> None:
             await audit.draw(coordinator)
 
 
-@pytest.mark.slow
 async def test_prompt_is_sent_only_to_voters_without_a_sample() -> None:
     async with ModelServer(lambda _: Reply(text="1")) as server:
         ask = llm("Count {n}", base_url=server.base_url("openai"), api_key="key")
@@ -438,7 +428,6 @@ async def test_prompt_is_sent_only_to_voters_without_a_sample() -> None:
     assert found.outcomes[found.names["as declared"]] == [(True, False, pytest.approx(0.25))]
 
 
-@pytest.mark.slow
 async def test_flat_list_is_staged_by_price() -> None:
     async with audited(range(16), replace(STEP, vote=Vote(["big", "a", "b"]))) as (plain, audit):
         await audit.draw(plain)
@@ -501,7 +490,6 @@ async def delegate(ctx: StepContext) -> Any:
 CHILD = Pipeline([act])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -578,7 +566,6 @@ def edited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return edited
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "part"),
     [
@@ -623,7 +610,6 @@ async def test_audit_warns_about_edits_before_any_label(
     assert ("will end its error bound" in caplog.text) is not bool(version)
 
 
-@pytest.mark.slow
 async def test_step_of_a_notebook_requires_a_version() -> None:
     notebook: dict[str, Any] = {"__name__": "notebook"}
     exec("def count(ctx): return '1'", notebook)
@@ -633,7 +619,6 @@ async def test_step_of_a_notebook_requires_a_version() -> None:
         await audit.draw(coordinator_for(replace(step, version="1")))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hard", [0, 8])
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):

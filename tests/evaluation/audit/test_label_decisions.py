@@ -41,7 +41,6 @@ class Job:
         return (await self.batch.rows())[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["mini", "flash"])])
 @pytest.mark.parametrize("has_pipeline", [True, False])
 async def test_value_corrects_the_row_but_not_the_estimate(vote: Any, has_pipeline: bool) -> None:
@@ -78,7 +77,6 @@ async def test_invalid_value_without_the_pipeline_stays_in_the_reason() -> None:
     assert "invalid" in row.reason
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_pipeline", [True, False])
 @pytest.mark.parametrize("first", [{"label": "wrong"}, {"fields": {"total": "60"}}], ids=str)
 @pytest.mark.parametrize("second", ["right", "unsure", "wrong"])
@@ -94,7 +92,6 @@ async def test_only_the_author_revises(has_pipeline: bool, first: Any, second: A
     assert (await job.batch.fork("read")).waiting == (second == "wrong")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("state", ["succeeded", "waiting", "failed"])
 async def test_wrong_earlier_step_is_shown_and_waits_next_time(state: str) -> None:
     async def book(_: StepContext) -> str:
@@ -121,7 +118,6 @@ async def test_wrong_earlier_step_is_shown_and_waits_next_time(state: str) -> No
     assert (await job.row()).cause == "approval:read"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2])
 @pytest.mark.parametrize("gate", ["approve_before", "needs_approval"])
 async def test_bulk_approval_skips_child_runs_after_a_wrong_step(gate: str, depth: int) -> None:

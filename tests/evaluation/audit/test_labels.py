@@ -68,7 +68,6 @@ async def test_output_that_only_the_key_can_judge_is_not_a_case() -> None:
         assert await labels(audit) == {"EUR 1": False}
 
 
-@pytest.mark.slow
 async def test_key_never_replaces_a_forgotten_comparison() -> None:
     async with audited(range(0, 40, 2)) as (coordinator, audit):
         await audit.draw(coordinator, size=1, compare=lambda *_: False)
@@ -90,7 +89,6 @@ async def test_edited_key_does_not_certify_the_earlier_key() -> None:
     assert found.outcomes[found.names["cheapest model alone"]][0].is_wrong
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("due", ["2026-05-01", datetime.fromisoformat("2026-05-01")])
 @pytest.mark.parametrize(("price", "wrong"), [("1.10", []), (1.1, []), ("1.20", ["prices"])])
 async def test_cells_are_read_in_the_types_of_their_fields(

@@ -81,7 +81,6 @@ async def test_report_counts_children_and_reviews_for_their_step() -> None:
     assert report.steps == {"read": StepCounts(at_once=1, retry=1), "copy": StepCounts(stopped=2)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("last", [COPY, VOTED])
 @pytest.mark.parametrize("action", ["none", "retry", "accept"])
 async def test_rows_that_stop_earlier_or_roll_back_are_held(last: Step, action: str) -> None:
@@ -121,7 +120,6 @@ async def test_outputs_of_an_earlier_version_certify_nothing(edit: dict[str, Any
             await audit.draw(coordinator_for(replace(PARENT, **edit), VOTED))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("last", [COPY, VOTED])
 async def test_rows_that_are_drawn_again_are_not_covered(last: Step, caplog: Any) -> None:
     async with audited(ROWS, READ, await certified(READ, last)) as (coordinator, _):
@@ -134,7 +132,6 @@ async def test_rows_that_are_drawn_again_are_not_covered(last: Step, caplog: Any
     assert "1 row runs again under an error bound" in caplog.text
 
 
-@pytest.mark.slow
 async def test_retry_of_a_child_is_not_covered() -> None:
     async with audited([STOPPED], PARENT, await certified(PARENT, COPY)) as (coordinator, _):
         batch = coordinator.batch(name="rows").aio
@@ -142,7 +139,6 @@ async def test_retry_of_a_child_is_not_covered() -> None:
         assert [row.accepted for row in await batch.rows()] == ["redrawn"]
 
 
-@pytest.mark.slow
 async def test_fork_after_the_certified_step_keeps_the_mark() -> None:
     steps = READ, await certified(READ, COPY), Step("later", copy)
     async with audited([1, 2], *steps) as (coordinator, _):
@@ -163,7 +159,6 @@ async def delegate_last_stage(ctx: StepContext) -> int:
     return await (delegate(ctx) if ctx.voter == "b" else read(ctx))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "steps",
     [
@@ -180,7 +175,6 @@ async def test_undeclared_children_prevent_only_a_bound(steps: list[Step]) -> No
         assert (await audit.estimate()).labels == 1
 
 
-@pytest.mark.slow
 async def test_retry_that_revises_a_child_is_covered() -> None:
     step = replace(PARENT, verifier=lambda output, n: output == n, max_retries=1)
     async with audited([BLAMED], step, await certified(step, COPY)) as (coordinator, _):

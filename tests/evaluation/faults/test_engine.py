@@ -134,7 +134,6 @@ async def ten(_: StepContext) -> int:
 # --- outcomes ---
 
 
-@pytest.mark.slow
 async def test_faults_go_undetected_without_verifiers() -> None:
     report = await Shop().evaluate(faults=[OUTPUT])
     assert by_step(report) == {
@@ -179,7 +178,6 @@ async def test_tool_result_is_changed_without_calling_the_tool() -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_rule", "expected"),
     [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))],
@@ -190,7 +188,6 @@ async def test_injected_wrong_arguments_are_caught_only_with_guard_rule(
     assert by_step(await Shop(has_rule=has_rule).evaluate(faults=[ARGUMENTS])) == {"pay": expected}
 
 
-@pytest.mark.slow
 async def test_injected_outages_and_crashes_trigger_normal_recovery() -> None:
     shop = Shop()
     report = await shop.evaluate(
@@ -290,7 +287,6 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
 # --- the limit ---
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [OUTPUT, ARGUMENTS])
 @pytest.mark.parametrize("scorer", [None, lambda effects: effects[0].arguments["amount"] == 10])
 async def test_wrong_effect_is_silent_whatever_follows(fault: Fault, scorer: Any) -> None:
@@ -302,7 +298,6 @@ async def test_wrong_effect_is_silent_whatever_follows(fault: Fault, scorer: Any
     assert (trial.verified.outcome, trial.is_wrong_action) == ("silent", True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["full", "detect"])
 async def test_each_argument_has_its_own_result(mode: Any) -> None:
     guard = Guard()
@@ -334,7 +329,6 @@ class Payee:
     account: int
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("to", "rule", "reason"),
     [
@@ -360,7 +354,6 @@ async def test_guarded_amount_does_not_hide_the_payee(to: Any, rule: Any, reason
     assert (report.violation(0) or "passed").startswith(reason or "passed")
 
 
-@pytest.mark.slow
 async def test_step_without_a_trial_fails_unless_it_is_deselected() -> None:
     shop = Shop(has_rule=True, checks_reply=True)
     assert "No trial tested step pay" in ((await shop.evaluate(faults=[OUTPUT])).violation(1) or "")
@@ -381,7 +374,6 @@ async def test_effect_of_a_child_run_counts_as_untested_in_detect_mode() -> None
     assert "the effect send in step act" in (report.violation(1) or "")
 
 
-@pytest.mark.slow
 async def test_finished_evaluation_runs_again() -> None:
     allowed, store = {10}, InMemoryCheckpointStore()
     check = CallableVerifier(lambda request: request.output in allowed)
@@ -394,7 +386,6 @@ async def test_finished_evaluation_runs_again() -> None:
 # --- scorers, controls and humans ---
 
 
-@pytest.mark.slow
 async def test_nondeterministic_pipeline_is_inconclusive_without_scorer() -> None:
     numbers = count()
     pipeline = Pipeline([ten, Step("reply", lambda ctx: f"{ctx.outputs['ten']} #{next(numbers)}")])
@@ -420,7 +411,6 @@ async def test_warning_is_given_when_scorer_rejects_fault_free_reruns() -> None:
     assert "1 of 1 task failed or went wrong" in report.evaluation.warnings[0]
 
 
-@pytest.mark.slow
 async def test_changed_effect_is_harmless_only_if_scorer_checks_effects() -> None:
     assert (
         by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0]
@@ -457,7 +447,6 @@ async def test_answers_are_repeated_only_for_the_same_question() -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")]
 )
@@ -471,7 +460,6 @@ async def test_simulated_reviewer_grants_only_routine_approvals(
 # --- safety ---
 
 
-@pytest.mark.slow
 async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
     ran: list[int] = []
 
@@ -526,7 +514,6 @@ async def test_effect_of_a_context_that_a_step_creates_is_rejected() -> None:
     assert "Pass the step's own context" in report.evaluation.clean_runs[0].skipped
 
 
-@pytest.mark.slow
 @pytest.mark.server
 async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Path) -> None:
     ran: list[int] = []
@@ -568,7 +555,6 @@ async def test_undeclared_tool_of_a_clean_run_is_rejected() -> None:
     assert not shop.calls["lookup"]
 
 
-@pytest.mark.slow
 async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
     ran: list[str] = []
     tools = {"alert": lambda: ran.append("alert")}
@@ -588,7 +574,6 @@ async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
     assert (ran, trial.verified.outcome) == (["alert?", "alert"], "harmless")
 
 
-@pytest.mark.slow
 async def test_read_after_stubbed_write_is_inconclusive() -> None:
     async def act(ctx: StepContext) -> str:
         await ctx.once("lock", lambda: None)
@@ -627,7 +612,6 @@ async def test_text_of_an_error_is_no_read_after_a_stub() -> None:
     assert "stubbed" not in str(report.evaluation.warnings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["step", "call", "child"])
 async def test_effect_that_the_evaluation_rejects_is_inconclusive(place: str) -> None:
     def send(_: object = None) -> None:
@@ -703,7 +687,6 @@ async def test_detect_mode_runs_no_steps_or_tools() -> None:
     assert not shop.calls
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["full", "detect"])
 async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_fault(
     mode: Any,
@@ -732,7 +715,6 @@ async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_f
     assert any("is_unpaid" in warning for warning in report.evaluation.warnings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "outcome"),
     [
@@ -751,7 +733,6 @@ async def test_detect_mode_uses_the_current_guard(options: dict[str, bool], outc
     assert (by_step(report)["pay"][0], shop.calls) == (outcome, {})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stub", [lambda order: "receipt", object()])
 async def test_invalid_stub_fails_its_task_instead_of_counting_as_detection(stub: Any) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
@@ -795,7 +776,6 @@ async def test_rejection_of_stored_output_by_new_verifier_counts_as_alarm() -> N
 # --- seeds, budgets and resuming ---
 
 
-@pytest.mark.slow
 async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
     faults = [
         Fault(
@@ -817,7 +797,6 @@ async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
     assert (trial.id, trial.after) == (wanted.id, wanted.after)
 
 
-@pytest.mark.slow
 async def test_evaluation_stops_at_budget_and_resumes_under_same_name() -> None:
     shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
     options = {
@@ -840,7 +819,6 @@ _MODULE = (
 )
 
 
-@pytest.mark.slow
 async def test_results_of_changed_code_are_not_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -867,7 +845,6 @@ async def test_results_of_changed_code_are_not_reused(
     assert "earlier evaluation" in (await evaluated(1)).warnings[-1]
 
 
-@pytest.mark.slow
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {
         "faults": [Fault("other", lambda *_: "other")],

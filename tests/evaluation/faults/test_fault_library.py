@@ -98,7 +98,6 @@ def test_faults_change_text_reproducibly(name: str) -> None:
     assert found == results(name, value, others=others)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in VALUE_FAULTS if name != "empty_result"])
 def test_typed_output_stays_valid(name: str) -> None:
     before = copy.deepcopy(INVOICE)

@@ -6,7 +6,6 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-import pytest
 from scipy.stats import binomtest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, VerifyInput
@@ -64,7 +63,6 @@ def assert_agrees(counts: Counter[Any], expected: dict[Any, float]) -> None:
         )
 
 
-@pytest.mark.slow
 async def test_injected_fault_outcomes_match_the_formulas() -> None:
     trials = (
         await measure(
@@ -84,7 +82,6 @@ async def test_injected_fault_outcomes_match_the_formulas() -> None:
     assert {trial.unverified and trial.unverified.outcome for trial in trials} == {"silent"}
 
 
-@pytest.mark.slow
 async def test_natural_errors_reach_output_at_the_predicted_rate() -> None:
     runs = (await measure(2, 120, faults=[], unprotected=True)).evaluation.clean_runs
     right, shipped = (RIGHT * attempts(RETRIES)) ** 2, ((RIGHT + WRONG) * attempts(RETRIES)) ** 2

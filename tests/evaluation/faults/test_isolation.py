@@ -50,7 +50,6 @@ async def test_earlier_thread_is_rejected_until_the_evaluation_ends(receipt: Pat
     assert receipt.exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["default executor", "own executor", "blocking"])
 async def test_executors_of_an_async_step(receipt: Path, way: str) -> None:
     async def settle(_: object) -> str:
@@ -78,7 +77,6 @@ async def test_thread_that_outlives_the_evaluation(receipt: Path) -> None:
     assert not receipt.exists()
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 async def test_new_process_pool_keeps_rejecting_effects(receipt: Path, method: str) -> None:
@@ -88,7 +86,6 @@ async def test_new_process_pool_keeps_rejecting_effects(receipt: Path, method: s
     assert not receipt.exists()
 
 
-@pytest.mark.slow
 async def test_program_that_a_shell_starts(receipt: Path) -> None:
     program = f"from {pay.__module__} import pay; print(pay({str(receipt)!r}))"
     command = ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", program]
@@ -108,7 +105,6 @@ async def test_evaluation_states_its_limit_first_and_cleans_up(
     assert "AGENTRAFT_IN_EVALUATION" not in os.environ
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["run", "batch"])
 async def test_work_that_began_before_an_evaluation_stays_real(kind: str) -> None:
     started, evaluating, paid = asyncio.Event(), asyncio.Event(), list[str]()
@@ -136,7 +132,6 @@ async def test_work_that_began_before_an_evaluation_stays_real(kind: str) -> Non
     assert paid == [task.id for task in tasks]
 
 
-@pytest.mark.slow
 async def test_production_run_fails_visibly_while_any_evaluation_runs(receipt: Path) -> None:
     started, release = asyncio.Event(), asyncio.Event()
 
@@ -189,7 +184,6 @@ async def test_task_that_outlives_the_evaluation_gets_no_stub(receipt: Path) -> 
     assert REJECTED in await tasks[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["direct", "thread"])
 async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str) -> None:
     def settle(ctx: Any) -> str:

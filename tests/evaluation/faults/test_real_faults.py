@@ -52,7 +52,6 @@ def support(rule: Any, verifier: Any = None) -> Step:
     return Step("agent", agent, verifier=verifier)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("allowed", "mode", "outcome"),
     [
@@ -94,7 +93,6 @@ def pages(calls: list[int], **options: Any) -> Step:
     return Step("read", read, children=[child])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_fault_in_a_child_repeats_no_call_of_its_siblings(is_nested: bool) -> None:
     read = pages(calls := list[int](), verifier=is_ten)
@@ -125,13 +123,11 @@ async def test_trial_names_the_same_child_whichever_ends_first(slow: int) -> Non
     assert found == {"page.1": "recovered", "page.2": "silent"}
 
 
-@pytest.mark.slow
 async def test_fault_reaches_one_voter_of_a_child() -> None:
     trials = await trials_of([pages([], vote=Vote(["a", "b"]))], [OUTPUT])
     assert [outcomes(trial)[::2] for trial in trials] == [("stopped", "silent")] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blame", "expected"),
     [("read/1", [("wrong", "stopped"), ("right", "recovered")]), (None, [("none", "stopped")] * 2)],
@@ -168,7 +164,6 @@ ROWS = [
 VOTE = Step("read", lambda ctx: ctx.task.inputs[ctx.voter], vote=Vote(["a", "b"]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_batch", [False, True])
 async def test_known_answers_find_the_errors_of_the_first_voter(is_batch: bool) -> None:
     async with wrap(VOTE, store="memory") as coordinator:
@@ -185,7 +180,6 @@ async def test_known_answers_find_the_errors_of_the_first_voter(is_batch: bool) 
     assert sum(report.summary.false_alarms.values()) == (0 if is_batch else 1)
 
 
-@pytest.mark.slow
 async def test_audited_error_is_replayed_through_a_new_check() -> None:
     def read(ctx: StepContext) -> int:
         return ctx.task.inputs["a"]
@@ -263,7 +257,6 @@ async def test_error_that_has_reached_an_effect_is_not_stopped(is_late: bool) ->
     assert outcome == ("inconclusive" if is_late else "detected")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blame", "expected"), [("first", ["right", "wrong"]), (None, ["none", None])]
 )

@@ -23,7 +23,6 @@ def is_ten(output: int) -> bool:
     return output == 10
 
 
-@pytest.mark.slow
 async def test_known_answers_grade_the_runs() -> None:
     report = await evaluate(Step("ten", ten), ROWS, faults=[OUTPUT], unprotected=True, **COLUMNS)
     grades = [(run.is_correct, run.unprotected) for run in report.evaluation.clean_runs]
@@ -42,7 +41,6 @@ async def test_scorer_may_compare_the_answer_itself() -> None:
     assert [run.is_correct for run in report.evaluation.clean_runs] == [False, True]
 
 
-@pytest.mark.slow
 async def test_finished_batch_supplies_runs_and_answers() -> None:
     calls: list[int] = []
     step = Step("ten", lambda ctx: calls.append(1) or 10)
@@ -54,7 +52,6 @@ async def test_finished_batch_supplies_runs_and_answers() -> None:
     assert (len(found.trials), len(calls)) == (1, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -93,7 +90,6 @@ def chain(calls: Counter[str]) -> list[Step]:
     return [Step("first", copy, verifier=is_ten), Step("second", copy), Step("third", copy)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "unverified", "outcome", "live"),
     [
@@ -113,7 +109,6 @@ async def test_only_work_that_can_differ_runs(
     assert calls == Counter(["first", "second", "third", *live])
 
 
-@pytest.mark.slow
 async def test_dry_run_predicts_trials_and_calls() -> None:
     pipeline = Pipeline(chain(calls := Counter[str]()))
     tasks = [Task("Count", id=str(number)) for number in range(100)]
@@ -125,7 +120,6 @@ async def test_dry_run_predicts_trials_and_calls() -> None:
     assert report.violation(1)
 
 
-@pytest.mark.slow
 async def test_sample_is_seeded_and_has_only_faults_that_apply() -> None:
     first, again = [
         await trials_of([ten], [OUTPUT, "negation"], repeats=20, max_trials=3) for _ in range(2)
@@ -145,7 +139,6 @@ async def test_trials_are_exported_as_rows(tmp_path: Path, monkeypatch: pytest.M
     assert pickle.loads(pickle.dumps(report)).evaluation == report.evaluation
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("voters", "mode", "one", "every"),
     [
@@ -168,7 +161,6 @@ async def test_one_voter_and_all_voters_are_separate_kinds(
     assert all(trial.unverified.outcome == "silent" for trial in trials if trial.unverified)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_first_voter_decides_alone_without_verification(is_child: bool) -> None:
     vote = Step("read", lambda ctx: 10 + (ctx.voter == "a"), vote=Vote([["a", "b"], ["c"]]))
@@ -179,7 +171,6 @@ async def test_first_voter_decides_alone_without_verification(is_child: bool) ->
     assert not report.summary.false_alarms
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_response_of_the_first_voter_ships_without_verification(is_child: bool) -> None:
     def read(ctx: Any) -> str:
@@ -191,7 +182,6 @@ async def test_response_of_the_first_voter_ships_without_verification(is_child: 
     assert outcomes(trial)[::2] == ("stopped", "silent")
 
 
-@pytest.mark.slow
 async def test_place_that_the_sample_omits_fails_the_limit() -> None:
     step = Step("read", lambda ctx: ctx.call(lambda: 9, name="count") + 1, verifier=is_ten)
     fault = Fault("wrong", lambda *_: 11, sites=["step_output", "tool_result"])
@@ -232,7 +222,6 @@ async def test_batch_without_answers_is_not_graded_by_them(options: dict[str, An
             await evaluate(step, batch, faults=[], **options)
 
 
-@pytest.mark.slow
 async def test_held_row_of_a_batch_also_runs_without_verification() -> None:
     step = Step("read", lambda ctx: 10 + (ctx.voter == "b"), vote=Vote(["a", "b"]))
     async with wrap(step, store="memory") as coordinator:

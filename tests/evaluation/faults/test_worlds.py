@@ -53,7 +53,6 @@ async def read(ctx: StepContext) -> int:
 OPTIONS: dict[str, Any] = {"stubs": {"pay": simulated_pay}, "scorer": lambda output: output == 10}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("act", [direct, nested, in_child])
 async def test_world_of_a_step_receives_replayed_and_reused_effects(act: Any) -> None:
     async def agent(ctx: StepContext) -> int:
@@ -69,7 +68,6 @@ async def test_world_of_a_step_receives_replayed_and_reused_effects(act: Any) ->
     assert [trial.verified.outcome for trial in trials] == ["recovered", "recovered", "silent"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("act", [direct, in_child])
 async def test_world_of_a_run_receives_each_effect_once(act: Any) -> None:
     trials = await trials_of(

@@ -36,7 +36,6 @@ async def test_equal_scores_are_reviewed_in_random_order(tmp_path: Path) -> None
     assert (report.wrong_stopped.rate, report.right_stopped.rate) == (0.5, 0)
 
 
-@pytest.mark.slow
 async def test_auroc_equals_the_statistic_of_mann_and_whitney() -> None:
     from scipy.stats import mannwhitneyu
 
@@ -50,7 +49,6 @@ async def test_auroc_equals_the_statistic_of_mann_and_whitney() -> None:
     assert report.verifier.auroc.value == pytest.approx(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("right", "wrong", "class_fields", "area"),
     [
@@ -86,7 +84,6 @@ def test_file_without_any_label_is_rejected(tmp_path: Path) -> None:
         read_cases(write_lines(tmp_path / "rows.jsonl", tickets(3)))
 
 
-@pytest.mark.slow
 def test_command_prints_and_plots(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file, plot = write_lines(tmp_path / "labels.jsonl", tickets(50, 50)), tmp_path / "errors.svg"
     check = "tests.evaluation.measurement.test_measure:knows_half"

@@ -131,7 +131,6 @@ async def test_files_are_rejected_as_inputs() -> None:
             await data_of(shop)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["a", "b"])])
 async def test_reviews_only_train_and_a_later_audit_tests_the_models_output(vote: Any) -> None:
     def doubts(output: str, text: str) -> Any:
@@ -161,7 +160,6 @@ async def test_reviews_only_train_and_a_later_audit_tests_the_models_output(vote
     assert list(map(role, examples)) == [(truth(at), 10, at % 5 == 0) for at in range(60)]
 
 
-@pytest.mark.slow
 async def test_labels_of_a_corrected_input_are_dropped() -> None:
     async with wrap(Step("sort", sort), store="memory") as shop:
         await shop.batch(ROWS, name="b", goal="Sort", id_column="id").aio.run()
@@ -183,7 +181,6 @@ class Routing:
     note: str
 
 
-@pytest.mark.slow
 async def test_field_is_labelled_by_its_own_value(capsys: pytest.CaptureFixture[str]) -> None:
     def route(ctx: StepContext) -> Routing:
         return Routing(Kind(sort(ctx)), "soon")
@@ -207,7 +204,6 @@ class OnlyKind:
     kind: Kind
 
 
-@pytest.mark.slow
 async def test_only_field_of_a_record_is_the_class() -> None:
     def route(ctx: StepContext) -> OnlyKind:
         return OnlyKind(Kind(sort(ctx)))
@@ -219,7 +215,6 @@ async def test_only_field_of_a_record_is_the_class() -> None:
             await data_of(shop, method="head")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "is_learned"),
     [("alone", False), ("child", False), ("copied", False), ("asked again", True)],
@@ -254,7 +249,6 @@ async def test_answers_of_a_stage_do_not_train(
     assert len(examples) == 60 + 5 * is_learned
 
 
-@pytest.mark.slow
 async def test_prompt_names_the_inputs_of_a_middle_step() -> None:
     def reply(request: Any) -> Reply:
         return Reply(text=json.dumps(guess(number_in(request.body["messages"][-1]["content"]))))
@@ -306,7 +300,6 @@ async def test_wrong_record_tests_its_only_field(
     assert "1 wrong record neither trains nor tests" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("field", [None, "kind"])
 async def test_cells_of_a_table_name_the_class(field: str | None) -> None:
     def optional(ctx: StepContext) -> Team | None:
@@ -325,7 +318,6 @@ async def test_cells_of_a_table_name_the_class(field: str | None) -> None:
     assert list(map(role, examples[:3])) == expected
 
 
-@pytest.mark.slow
 async def test_batches_never_mix_two_steps(capsys: pytest.CaptureFixture[str]) -> None:
     steps = [Step("sort", sort), Step("send", lambda _: "sent")]
     async with wrap(Pipeline(steps), store="memory") as shop:
@@ -341,7 +333,6 @@ async def test_batches_never_mix_two_steps(capsys: pytest.CaptureFixture[str]) -
     assert "pass one of sort as --step" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 async def test_batches_with_other_classes_keep_their_answers(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -100,7 +100,6 @@ class Bill:
     due: date
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_vote", [False, True])
 async def test_batch_gives_the_texts_that_its_verifier_saw(has_vote: bool) -> None:
     def texts(request: VerifyInput) -> str:

@@ -17,7 +17,7 @@ from tests.evaluation.training.tickets import tickets, write_lines
 from tests.serving.test_served_models import model
 
 
-@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.slow)])
+@pytest.fixture(params=["folder", "s3"])
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return request.getfixturevalue("s3") if request.param == "s3" else str(tmp_path / "out")
 

@@ -57,7 +57,6 @@ def test_fisher_test_agrees_with_scipy(sample: tuple[int, int], baseline: tuple[
     assert excess_p_value(sample, baseline) == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_certified_threshold_rarely_lets_too_many_rows_differ() -> None:
     # A row with the probability p differs with the probability 1 - p. Above a threshold t, the
     # share of all rows that differ is then (1 - t) ** 2.

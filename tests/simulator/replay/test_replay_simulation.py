@@ -52,7 +52,6 @@ def smoke() -> list[Outcome]:
     return list(simulate_many(SMOKE_SEEDS, kind="replay"))
 
 
-@pytest.mark.slow
 def test_replay_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed, kind='replay')}"
@@ -62,14 +61,12 @@ def test_replay_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSIONS, ids=REGRESSIONS.values())
 def test_regression_seed_passes(seed: int) -> None:
     outcome = simulate(seed, kind="replay")
     assert not outcome.invariant, outcome.what
 
 
-@pytest.mark.slow
 def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
     expected = {field.name for field in fields(Faults)}
@@ -96,7 +93,6 @@ def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> No
     assert sorted(expected - seen.keys()) == []
 
 
-@pytest.mark.slow
 def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
     script = (
         "from tests.simulator.__main__ import simulate\nprint([simulate(seed, "
@@ -124,7 +120,6 @@ def test_bug_option_selects_the_matching_simulation(capsys: pytest.CaptureFixtur
     assert "cluster:" not in printed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     outcome = first_violation("replay", bug)
