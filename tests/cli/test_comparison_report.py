@@ -50,6 +50,8 @@ async def test_notes_say_what_would_settle_a_loss(
     assert ("--label" in missing, "not excluded while 2 drawn rows" in missing) == (True, True)
 
     assert notes(tied, 50).endswith("A loss of 50 points is excluded.\n")
+    reused = notes(replace(tied, reused_tools=("limit",)), 50)
+    assert reused.endswith("is excluded, unless you have edited these tools or rules: limit.\n")
     assert "Confirm it on new rows" in notes(replace(tied, optimism="of its labels"), 50)
 
 

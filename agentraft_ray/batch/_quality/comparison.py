@@ -46,10 +46,13 @@ EFFECTS = "(effects)"
 """The entry of `BatchComparison.fields` for the rows whose effects differ."""
 RISK = 0.05
 _MAX_LISTED = 10
-_SOURCES = {
-    "all": "the answers of all {} rows that differ",
-    "draw": "{} labels of random rows that differ",
-    "audit": "{} labels of rows that differ, from a random audit",
+_SOURCES = {  # The singular and the plural.
+    "all": ("answer, for the only row that differs", "answers, for all rows that differ"),
+    "draw": ("label of a random row that differs", "labels of random rows that differ"),
+    "audit": (
+        "label of a row that differs, from a random audit",
+        "labels of rows that differ, from a random audit",
+    ),
 }
 _GRADE_TEXTS = {"right": "right", "wrong": "wrong", "no_result": "not shipped"}
 _COLUMNS = [
@@ -303,7 +306,7 @@ class BatchComparison:
         if self.repaired or self.broken:
             yield f"Known so far: {len(self.repaired):,} repaired, {len(self.broken):,} broken."
         if self.basis is not None and self.labels:
-            source = _SOURCES[self.basis].format(f"{self.labels:,}")
+            source = format_count(self.labels, *_SOURCES[self.basis])
             yield f"Right outputs: {_points(self.right_change)}, {_p_text(self.p_value)}."
             if self.old.shipped != self.rows or self.new.shipped != self.rows:
                 yield f"Wrong outputs: {_points(self.wrong_change)}."

@@ -50,6 +50,7 @@ SAME_VERSION = "that already have this version"
 _EXPIRED = "whose log has expired"
 _EDITED = "that a reviewer has changed at a step that cannot be compared"
 _ASKED = "whose result depends on a human's answer or refusal"
+_FAILED_OR_REVIEWED = "that fail in one version, and go to review in the other"
 _UNTRIED = "that a reviewer has changed, and that went wrong without that change"
 # This many rows are sorted together. A larger window needs more temporary space, but reads the
 # pages of batches with different orders less often.
@@ -294,8 +295,7 @@ class PairReader:
                 if isinstance(pair := await self._rewind_to_first_edit(sides), str):
                     reason = pair
                     is_unknown = True
-                elif "unknown" in (pair.old.own.status, pair.new.own.status):
-                    reason = NO_OUTCOME
+                elif reason := _find_outcome_problem(pair):
                     is_unknown = pair.old.own.status != pair.new.own.status
                 else:
                     pairs.append(pair)
@@ -326,7 +326,8 @@ class PairReader:
             ]
         except (RunExpired, RunNotFound):
             return _EDITED if may_be_edited else pair
-        if _depends_on_answer(*(run.questions for run in runs)):
+        has_followed = any(map(_has_followed_answer, pair, runs))
+        if has_followed or _depends_on_answer(*(run.questions for run in runs)):
             return _ASKED
         changes = []
         for side, run in zip(pair, runs, strict=True):
@@ -455,11 +456,30 @@ class PairReader:
             return "unmeasured"
 
 
+def _find_outcome_problem(pair: Pair) -> str:
+    """Return why the outcomes of a row cannot be compared, or ""."""
+    statuses = {side.own.status for side in pair}
+    if "unknown" in statuses:
+        return NO_OUTCOME
+    if statuses == {"failed", "in_review"}:  # Neither has shipped, but a review gives a result.
+        return _FAILED_OR_REVIEWED
+    return ""
+
+
 def _depends_on_answer(old: Questions, new: Questions) -> bool:
     """Return True if a difference may come from a human's answer, and not from the versions."""
     if old.is_unrepeatable or new.is_unrepeatable:
         return True
     return bool(old.asked & new.asked & (old.answered | new.answered))
+
+
+def _has_followed_answer(side: Side, run: OwnSteps) -> bool:
+    """Return True if a side has no own output because a human has answered its question.
+
+    Its result may be right, and the other version may ignore that human by not asking.
+    """
+    is_answered = bool(run.questions.asked & run.questions.answered)
+    return is_answered and run.needs_human and side.own.status == "in_review"
 
 
 def _may_be_edited(side: Side) -> bool:

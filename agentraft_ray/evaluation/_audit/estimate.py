@@ -115,7 +115,7 @@ class AuditEstimate:
             yield f"{self.rate} of the results {'were' if self.is_outdated else 'are'} wrong."
             yield f"This 95 % interval is based on {labels} ({self.wrong:,} wrong)."
         else:
-            yield "No estimate yet: no result has a label."
+            yield "No estimate yet: the first result of the sample has no label."
         if self.labels and (self.unlabelled or self.can_grow):
             more = format_count((3 if self.wrong else 1) * self.labels, "more label")
             yield f"About {more} would halve it."

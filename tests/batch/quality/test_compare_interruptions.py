@@ -315,3 +315,52 @@ async def test_report_explains_different_effects() -> None:
     desk.transfer = functools.partial(desk.transfer, text="more")
     text = str(await try_identical_version(desk))
     assert "2 of 2 rows differ.\nIn 2 rows, the versions call different effects" in text
+
+
+@pytest.mark.parametrize("change", ["fails", "avoids the question"])
+@pytest.mark.parametrize("kind", ["rule", "question"])
+async def test_version_that_skips_a_refusal_is_no_gain(kind: str, change: str) -> None:
+    guard = Guard()
+
+    @guard.effect
+    async def refund(amount: int) -> None: ...
+
+    @guard.before(refund)
+    def is_small(amount: int) -> Any:
+        return amount < 500 or VerificationResult.abstain("It needs an approval.")
+
+    def create_version(name: str) -> Coordinator:
+        async def pay(ctx: StepContext) -> str:
+            is_large = ctx.task.inputs["id"] == 0
+            if is_large and name == "fails":
+                raise KeyError("limit")
+            is_large = is_large and name == "old"
+            if is_large and kind == "question" and await ctx.ask("Refund?") == "no":
+                return "declined"
+            try:
+                await refund(600 if is_large else 50)
+            except ActionBlocked:
+                return "declined"
+            return "paid"
+
+        return wrap(Step("pay", pay, version=name, max_retries=0), store=desk.store)
+
+    desk = Desk(2)
+    batch = await desk.run(old := create_version("old"))
+    await old.answer((await batch.rows())[0].run_id, "no")
+    assert (await batch.run()).succeeded == 2
+    found = await desk.batch(create_version(change)).experiment()
+    assert (found.rows, found.unknown, found.repaired) == (1, 1, ())
+
+
+async def test_failure_does_not_tie_with_a_review() -> None:
+    desk = Desk(2)
+
+    def doubt_row_0(output: str) -> Any:
+        return output != "cards" or VerificationResult.abstain("A human must decide.")
+
+    batch = await desk.run(old := desk.version("a", verifier=doubt_row_0))
+    await old.accept((await batch.rows())[0].run_id, "sort", value="loans")
+    assert (await batch.run()).succeeded == 2
+    found = await desk.batch(desk.version("b", fails={0}, verifier=doubt_row_0)).experiment()
+    assert (found.rows, found.unknown) == (1, 1)
