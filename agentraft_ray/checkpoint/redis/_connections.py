@@ -38,6 +38,7 @@ from agentraft_ray.checkpoint.redis._durability import Barrier, promotable_repli
 from agentraft_ray.errors import DurabilityUnverified
 
 __all__ = [
+    "CALL_ERRORS",
     "Repair",
     "Reply",
     "ServerConnections",
@@ -47,6 +48,9 @@ __all__ = [
     "pack",
     "repair_for",
 ]
+
+CALL_ERRORS = (RedisError, RedisClusterException, OSError)
+"""The exceptions of a call that has failed at the server, or on the way there."""
 
 _SENTINEL_CHECK_S = 1.0  # How long a writer trusts the topology that Sentinel reported.
 # Redis 6.2 wraps errors raised inside scripts, so the error code can be anywhere in the text.
@@ -83,6 +87,9 @@ class Repair(Enum):
 
 def repair_for(error: Exception) -> Repair:
     """Return the recovery action for an error, or `Repair.NONE` if retrying cannot help."""
+    # Since 8.2, redis-py wraps a connection error if it can reach no node of a Redis Cluster.
+    if isinstance(error, RedisClusterException) and isinstance(error.__cause__, CALL_ERRORS):
+        return repair_for(error.__cause__)
     text = str(error)
     if isinstance(error, (AuthenticationError, AuthorizationError)):
         return Repair.NONE
@@ -281,7 +288,7 @@ class ServerConnections:
             elif repair is Repair.LOAD_SCRIPTS:
                 for script in scripts:
                     await self.client.script_load(script)
-        except (RedisError, RedisClusterException, OSError, RuntimeError):  # See `as_lost`.
+        except (*CALL_ERRORS, RuntimeError):  # See `as_lost`.
             self._reset_barriers()
 
     async def drop(self) -> None:

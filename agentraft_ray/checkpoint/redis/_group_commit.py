@@ -19,10 +19,11 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate, chain
 from typing import NamedTuple
 
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import ResponseError
 
 from agentraft_ray.checkpoint._run_store import MAX_INBOX
 from agentraft_ray.checkpoint.redis._connections import (
+    CALL_ERRORS,
     Repair,
     Reply,
     ServerConnections,
@@ -353,7 +354,7 @@ class GroupCommit:
                     await self._index(opens, self._wait_ms)
                     opens = []
                 await self._attempt(slot_batches, again)
-            except (RedisError, OSError, AgentRaftError) as error:
+            except (*CALL_ERRORS, AgentRaftError) as error:
                 try:
                     repair = await retries.wait_out(error)
                     await self._connections.repair(repair, (TRANSITION, INDEX))
@@ -403,7 +404,7 @@ class GroupCommit:
             replies = await self._connections.pipeline(
                 first.anchor, commands, self._wait_ms, first.mark if again else ""
             )
-        except (RedisError, OSError, AgentRaftError) as error:
+        except (*CALL_ERRORS, AgentRaftError) as error:
             return error
         finally:
             tally.round_trips += 1
@@ -438,7 +439,7 @@ class GroupCommit:
         """
         try:
             await self._index(moves)
-        except (RedisError, OSError, AgentRaftError) as error:
+        except (*CALL_ERRORS, AgentRaftError) as error:
             repair = repair_for(error)
             await self._connections.repair(repair, (TRANSITION, INDEX))
             return repair

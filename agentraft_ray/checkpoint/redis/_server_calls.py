@@ -10,12 +10,13 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from redis.exceptions import NoScriptError, RedisError
+from redis.exceptions import NoScriptError
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._client import connect
 from agentraft_ray.checkpoint.redis._connections import (
+    CALL_ERRORS,
     ServerConnections,
     as_lost,
     pack,
@@ -206,7 +207,7 @@ class ServerCalls:
             while True:
                 try:
                     return await _await_cancellable(check_format_and_call, state.connections.client)
-                except (RedisError, OSError) as error:
+                except CALL_ERRORS as error:
                     await state.connections.repair(
                         await retries.wait_out(error, key), (TRANSITION, INDEX)
                     )
@@ -224,7 +225,7 @@ class ServerCalls:
                 reply = await _await_cancellable(
                     queues.client.xread, {key: cursor}, _QUEUE_BATCH, block_ms
                 )
-            except (RedisError, OSError) as error:
+            except CALL_ERRORS as error:
                 await queues.repair(await retries.wait_out(error, key))
             else:
                 return list(reply[0][1]) if reply else []
@@ -281,7 +282,7 @@ class ServerCalls:
                 if isinstance(reply, Exception):
                     raise reply
                 return reply
-            except (RedisError, OSError) as error:
+            except CALL_ERRORS as error:
                 await state.connections.repair(await retries.wait_out(error, key))
 
     def read_blocking(self, call: Callable[[Any], T], key: str) -> T:
@@ -296,7 +297,7 @@ class ServerCalls:
             while True:
                 try:
                     return call(client)
-                except (RedisError, OSError) as error:
+                except CALL_ERRORS as error:
                     retries.wait_out_blocking(error, key)
                     if self._address.server is not None:
                         self._ensure(self._address.server)

@@ -660,7 +660,7 @@ async def test_replicated_durability_requires_primary_with_replicas(
     assert barrier == Barrier("WAIT", 1)
     await client.set("a", 1)
     assert barrier.is_confirmed_by(await client.execute_command(*barrier.arguments(5_000)))
-    with pytest.raises(DurabilityUnverified, match="1 connected replicas"):
+    with pytest.raises(DurabilityUnverified, match="1 connected replica"):
         await verify_durability(client, "replicated(2)")
     await client.aclose()
     other = connect(replica.url)

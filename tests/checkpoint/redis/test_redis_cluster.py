@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any
 
 import pytest
+import redis.asyncio
 
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint._run_store import AnswerKind, NewRun
@@ -280,3 +281,20 @@ def assign_slot(slot: int, owner: TestServer, servers: list[TestServer]) -> None
             client.execute_command("CLUSTER", "SETSLOT", slot, "NODE", owner_id)
     with owner.client() as client:
         client.execute_command("CLUSTER", "BUMPEPOCH")
+
+
+async def test_command_that_finds_no_node_is_repeated(
+    primaries: list[TestServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Since 8.2, redis-py reports this with an exception that is no `RedisError`."""
+    store = store_on(primaries)
+    writer = await create_run(store)
+    execute = redis.asyncio.RedisCluster.execute_command
+
+    async def fail_once(*args: Any, **options: Any) -> Any:
+        monkeypatch.setattr(redis.asyncio.RedisCluster, "execute_command", execute)
+        raise redis.exceptions.RedisClusterException("no node") from redis.TimeoutError()
+
+    monkeypatch.setattr(redis.asyncio.RedisCluster, "execute_command", fail_once)
+    assert await store.read(writer.run_id) == [b"admitted", b"claimed by first"]
+    await store.close()
