@@ -140,10 +140,16 @@ class ArchiveSchedule:
         Without the wait, a series of short programs would never complete a file.
         """
         self._active_until = 0.0
+        loop = self._loop
+        if loop is asyncio.get_running_loop():
+            await self._end_checks()
+        elif loop is not None and loop.is_running() and self._task is not None:
+            # Between two checks, the other loop stops them itself. It may be blocked by our caller.
+            ended = asyncio.run_coroutine_threadsafe(self._end_checks(), loop)
+            await asyncio.wait([asyncio.wrap_future(ended)], timeout=_FINISH_S)
+
+    async def _end_checks(self) -> None:
         task = self._task
-        # The checks run on another loop and stop at their next tick.
-        if self._loop is not asyncio.get_running_loop():
-            return
         if self._timer is not None:
             self._timer.cancel()
         if task is not None:

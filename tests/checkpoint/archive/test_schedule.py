@@ -7,6 +7,7 @@ import gc
 import json
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
@@ -266,3 +267,31 @@ def test_check_of_an_unclosed_store_ends_with_its_loop(monkeypatch: pytest.Monke
     checks.pop().get_coro().close()  # The garbage collector does this.
     gc.collect()
     assert schedule._loop is None
+
+
+async def test_close_ends_a_check_on_another_loop(
+    store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A check that outlived the close would start an embedded server again."""
+    is_checking = threading.Event()
+
+    async def sweep(_: ArchiveSchedule) -> None:
+        is_checking.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_checking.clear()
+
+    monkeypatch.setattr(ArchiveSchedule, "_sweep_if_due", sweep)
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    try:
+        loop.call_soon_threadsafe(store._schedule.keep_active)
+        await asyncio.to_thread(is_checking.wait)
+        await store.close()
+        assert not is_checking.is_set()
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
