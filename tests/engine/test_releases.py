@@ -13,6 +13,7 @@ from agentraft_ray import (
     Coordinator,
     Criticality,
     InMemoryCheckpointStore,
+    OutputRejected,
     Pipeline,
     RulesVerifier,
     Step,
@@ -413,3 +414,30 @@ async def test_result_lists_the_waits_that_are_still_open(service: Service) -> N
     first, second = (await coordinator.run(TASK)).waits
     await coordinator.accept("r", "a", wait_id=first.id)
     assert [it for it in (await coordinator.result("r")).waits if it.id] == [second]
+
+
+async def test_fork_keeps_a_step_that_was_added_after_a_rollback() -> None:
+    store = InMemoryCheckpointStore()
+    ran = []
+
+    def read(ctx: StepContext) -> str:
+        ran.append(ctx.step_name)
+        return "right" if ctx.hint else "wrong"
+
+    def check(ctx: StepContext) -> str:
+        if ctx.outputs["read"] == "wrong":
+            raise OutputRejected("Read it again.", blame="read")
+        return "checked"
+
+    def create_release(*added: Step) -> Coordinator:
+        steps = [Step("read", read), Step("check", check, needs_approval=True), *added]
+        last = Step("end", lambda ctx: "done", after=[step.name for step in steps[1:]])
+        return wrap(Pipeline([*steps, last], "letters"), store=store, verifier=RulesVerifier())
+
+    async with create_release() as old:
+        assert (await old.run(TASK)).rollbacks == 1
+    async with create_release(Step("file", read, after=["read"])) as new:
+        await new.accept("r", "check")
+        assert (await new.resume("r")).success
+        assert (await new.resume(await new.fork("r", "end"))).output == "done"
+    assert ran == ["read", "read", "file"]
