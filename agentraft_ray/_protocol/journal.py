@@ -110,7 +110,7 @@ class Journal:
         elif record.stage == "discarded":
             self.outcomes.pop(record.path, None)
         elif record.stage == "waived":
-            self._remove(record.id)
+            self._remove(record.id, keeps_cancellation=True)
         elif record.kind in ("effect", "run") and (record.stage == "began" or record.is_delivered):
             self.effects[record.path] = _EffectUse(record.id, position)
             self.acknowledged.pop(record.id, None)
@@ -130,10 +130,14 @@ class Journal:
             self.unread.pop(record.id, None)
             self.has_progressed |= has_succeeded
 
-    def _remove(self, effect_id: bytes) -> None:
+    def _remove(self, effect_id: bytes, *, keeps_cancellation: bool = False) -> None:
+        """Remove an effect with its outcome, except for a cancellation since the latest retry."""
         for path in [path for path, use in self.effects.items() if use.id == effect_id]:
             del self.effects[path]
-            self.outcomes.pop(path, None)
+            outcome = self.outcomes.get(path)
+            is_current = outcome is not None and outcome.position > self.retried_at
+            if not (keeps_cancellation and is_current and self.outcomes[path].is_cancelled):
+                self.outcomes.pop(path, None)
 
     def has_result(self, path: bytes) -> bool:
         """Return True if the step has received a result or an error from the call at `path`."""

@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     CallsForgotten,
+    CommandTaken,
     Record,
     RolledBack,
     RunReopened,
@@ -104,6 +105,7 @@ class History:
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
         self.lost: set[str] = set()  # the effects whose reply is lost, until they are settled
+        self._is_answer_due = False  # A lost reply counts as settled before its answer arrives.
         self._fail = fail
         self._durable = durable
         self._has_plain_child = has_plain_child
@@ -254,6 +256,11 @@ class History:
         """Return the outermost entry with an outcome that encloses `key`, or else `key`."""
         return next((key[:end] for end in range(1, len(key)) if key[:end] in self._entries), key)
 
+    def settle(self, name: str) -> None:
+        """Note that a human has given the answer about an effect, which may arrive much later."""
+        self._is_answer_due |= name in self.lost
+        self.lost.discard(name)
+
     def has_started(self, name: str) -> bool:
         """Return True if this run has started an effect, and not another run of its family."""
         return name in self._started
@@ -264,6 +271,9 @@ class History:
         """Apply the rule for the way in which an attempt has ended."""
         if isinstance(record, AttemptFailed):
             self.trace.has_returned = False
+        if isinstance(record, CommandTaken):
+            self._is_answer_due = False
+        has_lost_reply = bool(self.lost) or self._is_answer_due
         match record:
             case CallRecorded(kind="effect", stage="ended"):
                 name = record.name.split()[0]
@@ -279,7 +289,7 @@ class History:
                 if self.lost:
                     self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
             # The output or a new effect rests on a lost reply.
-            case CallsForgotten() if self.trace.has_returned or (record.rewinds and self.lost):
+            case CallsForgotten() if self.trace.has_returned or (record.rewinds and has_lost_reply):
                 self._forget_lost_replies()
                 self._has_forgotten = True
             case CallRecorded(name="model") if record.error is not None:

@@ -157,7 +157,7 @@ class Services:
         """Return a human's truthful answer to a question."""
         if found := _UNKNOWN_OUTCOME.match(text):
             effect = self._effects.get((run, found[1]))
-            self.world.history(run).lost.discard(found[1])
+            self.world.history(run).settle(found[1])
             return "yes" if effect is not None and effect.has_happened else "no"
         if _CHANGED_EFFECTS in text:
             return "continue"

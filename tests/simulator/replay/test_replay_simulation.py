@@ -43,6 +43,8 @@ REGRESSIONS = {
     6403269: "the calls in a cancelled call that runs again keep their order",
     6406742: "a timeout that was spent waiting for a delivery is replayed",
     9910114: "a child that replaces a reviewed child waits for a reviewer too",
+    1162802: "a cancellation that precedes the waiver of its effect is still replayed",
+    1162935: "a reply stays lost until its answer arrives",
     91701265: "the cancellation of a waived effect is still replayed",
 }
 
