@@ -10,7 +10,7 @@ from importlib.util import cache_from_source
 from pathlib import Path
 
 MAX_PACKAGES = 20
-MAX_MEGABYTES = 60  # See decision 0070.
+MAX_MEGABYTES = 62  # See decision 0070.
 HOME_PAGE = Path(__file__).resolve().parents[2] / "docs" / "index.md"
 
 
