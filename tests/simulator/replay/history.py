@@ -338,7 +338,8 @@ class History:
         previous, self._last_error = self._last_error, record.message
         self._is_final = "final error" in record.message and "run.1." not in record.message
         tokens = set(TOKEN.findall(record.message))
-        if self._is_final and self._has_draft and not tokens.isdisjoint(self._model_errors):
+        is_own_model = not tokens.isdisjoint(self._model_errors)  # This holds in a child run too.
+        if "final error" in record.message and self._has_draft and is_own_model:
             self._is_final = self._has_draft = False
             self._rewind()
             return

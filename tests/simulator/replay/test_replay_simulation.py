@@ -45,6 +45,7 @@ REGRESSIONS = {
     9910114: "a child that replaces a reviewed child waits for a reviewer too",
     1162802: "a cancellation that precedes the waiver of its effect is still replayed",
     1162935: "a reply stays lost until its answer arrives",
+    1164634: "a child whose model fails for good also gets a try without the draft",
     91701265: "the cancellation of a waived effect is still replayed",
 }
 
