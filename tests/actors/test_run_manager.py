@@ -517,6 +517,7 @@ async def test_coordinator_waits_for_full_store_at_startup(
     compiled = client.host([quick("a")])
     with own_server.client() as server:
         server.config_set("maxmemory", 1)
+        cluster.kill(COORDINATOR)  # It may have started already.
         run = asyncio.create_task(client.run(compiled, "run"))
         await asyncio.sleep(0.5)
         server.config_set("maxmemory", 0)

@@ -23,6 +23,7 @@ from pyarrow import fs, parquet
 from agentraft_ray._util.locations import open_location
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches import sealing
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import train_verifier
 from agentraft_ray.testing.model_server import Bill, ModelServer, ProviderRequest, Reply
@@ -198,6 +199,13 @@ class Month:
             assert (status.stale, await self.sealed_rows(batch)) == (0, ROWS)
         assert self.asked - before == {("Reply", ANGRY): 1}
 
+    async def outwait_killed_driver(self) -> None:
+        """Wait until its lease has expired, because the batch counts as running until then."""
+        table = BatchTable(self.coordinator.client.logs, self.name)
+        async with asyncio.timeout(60):
+            while await table.is_driven(await table.head()):
+                await asyncio.sleep(0.1)
+
     async def correct_and_erase(
         self, corrected: int, erased: int, store_directory: Path
     ) -> list[dict[str, Any]]:
@@ -207,6 +215,7 @@ class Month:
             [row] = await batch.rows(ids=[corrected])
             await self.coordinator.correct(row.run_id, other_team(corrected), by="rita")
             assert files_with(customer(self.name, erased), FOLDER)
+            await self.outwait_killed_driver()
             await self.coordinator.client.erase(batch=self.name, row=str(erased))
             await batch.run()
             await batch.export(output, steps=["reply"], status="succeeded")

@@ -117,7 +117,7 @@ async def test_call_near_its_timeout_is_noticed(
         return "The row is done."
 
     async with (
-        ModelServer(lambda _: Reply(text="Done.")) as server,
+        ModelServer(lambda _: Reply(text="Done.", delay_s=0.01)) as server,
         openai.AsyncOpenAI(base_url=server.base_url("openai"), api_key="unused") as sdk,
     ):
         for is_tight in (False, True):
