@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._engine.budgets.accounts import VERDICT_ENDED
+from agentraft_ray._engine.connection import SUSPEND_S
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
@@ -23,8 +24,10 @@ from agentraft_ray._protocol.messages import (
     FindEffect,
     StepCalled,
 )
+from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
+from agentraft_ray._util.identity import CHILD_RUN_ID, is_single_run
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
@@ -309,6 +312,8 @@ class CoordinatorActor(ControlledActor):
             request.budget,
             request.trace,
             passive=request.passive,
+            # The worker that waits for a child run does not know who waits for its parent.
+            is_awaited=request.is_awaited and is_single_run(request.run_id),
         )
 
     def open_channel(self, channel: Channel, client: str) -> Receiver:
@@ -418,8 +423,53 @@ class CoordinatorActor(ControlledActor):
         hosted = self.pipelines.use(definition)
         if hosted is None and definition:
             return False
-        await self.manager.submit([RunRequest(run_id, hosted, restart=True) for run_id in run_ids])
+        requests = [
+            RunRequest(
+                run_id, hosted, restart=True, is_awaited=bool(definition) and is_single_run(run_id)
+            )
+            for run_id in run_ids
+        ]
+        await self.manager.submit(requests)
         return True
+
+    async def suspend(self, client: str, run_id: str) -> list[str] | None:
+        """Suspend a run whose caller has stopped, and wait for its effects in flight.
+
+        The workers suspend the child runs that its steps are waiting for.
+
+        Returns:
+            The child runs that wait without a worker, which the client must suspend too. None
+            means that the run is not active on this coordinator.
+        """
+        await self._ready()
+        follower = _RemoteFollower(self.subscriptions, client)
+        # A later call of this client must not receive the notification of the release.
+        self.manager.unfollow(run_id, follower)
+        run = self.scheduler.runs.get(run_id)
+        if run is None:
+            self.manager.abandon_pending(run_id)
+            return None
+        waits = run.state.parked
+        if waits and (waits_only_for_humans(waits) or needs_operator(waits)):
+            return []
+        # A child's followers are the workers that have ever run its parent's step. If one of them
+        # still needs the child, it resumes the child.
+        if run.followers and not CHILD_RUN_ID.fullmatch(run_id):
+            return []
+        waiting_children = {
+            wait.children[0][0]
+            for attempt in run.machine.attempts.values()
+            for wait in attempt.children
+        }
+        await asyncio.gather(self.manager.suspend(run), self._release_children(run))
+        # A step may have started another child before its cancellation arrived.
+        await self._release_children(run)
+        return sorted(waiting_children)
+
+    async def _release_children(self, run: ManagedRun[LoadedPipeline]) -> None:
+        if run.state.started_children:
+            pools = [self.pools[group] for group in self.pools.keys() & run.hosted.groups]
+            await self._call_peers(pools, "release_children", run.run_id, timeout_s=SUSPEND_S)
 
     async def take_over(self, coordinators: int = 0) -> int:
         """Recover the orphaned runs of this coordinator's shard and return their number.
@@ -567,11 +617,13 @@ class CoordinatorActor(ControlledActor):
         pools = (self.verifier_pool, *self.pools.values())
         await self._call_peers(pools, "disown", _client_prefix(self.settings, index), self._client)
 
-    async def _call_peers(self, pools: Iterable[Pool], method: str, *args: str) -> None:
+    async def _call_peers(
+        self, pools: Iterable[Pool], method: str, *args: str, timeout_s: float | None = None
+    ) -> None:
         async def call(name: str) -> None:
             # An actor that is gone has no requests left.
             with contextlib.suppress(PeerLost, TimeoutError):
-                async with asyncio.timeout(self.timings.disown_s):
+                async with asyncio.timeout(timeout_s or self.timings.disown_s):
                     await self._make_peer(name).call(method, *args)
 
         await asyncio.gather(*(call(name) for pool in pools for name in pool.peers))

@@ -5,6 +5,7 @@ A worker owns no run state. If it dies, its steps run on another worker.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import logging
@@ -275,6 +276,10 @@ class WorkerActor(RequestActor):
         That is before the step starts, or before its next recorded call. Effects finish.
         """
         self.on_work_loop(partial(self._hand_back, prefix))
+
+    async def release_children(self, run_id: str) -> None:
+        """Suspend the child runs that the steps of a suspended run have started here."""
+        await asyncio.gather(*(runs.release(run_id) for runs in self._child_runs.values()))
 
     def _hand_back(self, prefix: str) -> None:
         for request in [

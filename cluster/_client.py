@@ -161,6 +161,7 @@ class CoordinatorClient:
         self._registered: set[bytes] = set()
         self._channel: Channel | None = None
         self._flusher: asyncio.Task[None] | None = None
+        self._submitting = asyncio.Lock()
         self._is_closed = False
 
     # --- Interface for the cluster ---
@@ -187,6 +188,14 @@ class CoordinatorClient:
             self._subscriptions[run_id] = left
         else:
             self._subscriptions.pop(run_id, None)
+
+    async def suspend(self, run_id: str) -> list[str] | None:
+        """Suspend a run, unless this program still follows it. See `CoordinatorActor.suspend`."""
+        async with self._submitting:  # The request must not overtake the run's submission.
+            if run_id in self._subscriptions:
+                return []
+        children: list[str] | None = await self.call("suspend", self._client, run_id)
+        return children
 
     async def call(self, method: str, *args: Any) -> Any:
         """Call an idempotent coordinator method, retrying while the coordinator restarts.
@@ -239,13 +248,9 @@ class CoordinatorClient:
             batch = self._queue[:_MAX_BATCH]
             self._queue = self._queue[_MAX_BATCH:]
             try:
-                await self._submit(
-                    [
-                        item
-                        for item in await self._with_definitions(batch)
-                        if self._is_followed(item)
-                    ]
-                )
+                batch = list(await self._with_definitions(batch))
+                async with self._submitting:
+                    await self._submit([item for item in batch if self._is_followed(item)])
             except AgentRaftError as error:
                 # The coordinator is unreachable, so fail the other batches now instead of timing
                 # out on each.
@@ -657,7 +662,14 @@ class ClusterClient:
         limits = None if budget is None else budget_spec(budget)
         passive = task is None and not until_waiting
         submission = RunSubmission(
-            run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive
+            run_id,
+            compiled.identity,
+            record,
+            listening=hook is not None,
+            trace=current_trace(),
+            budget=limits,
+            passive=passive,
+            is_awaited=until_waiting,
         )
         subscriber = Subscriber(
             compiled,
@@ -702,6 +714,15 @@ class ClusterClient:
     async def wake(self, run_id: str) -> None:
         """Resume a run that is waiting or has no owner."""
         await self._client_for(run_id).call("resume", [run_id])
+
+    async def suspend(self, run_id: str) -> None:
+        """Suspend a run whose caller has stopped, and its child runs, and wait for that."""
+        children = await self._client_for(run_id).suspend(run_id)
+        if children is None:  # After scaling or a failure, another coordinator may own the run.
+            others = [it for it in self._coordinator_clients if it is not self._client_for(run_id)]
+            replies = await asyncio.gather(*(client.suspend(run_id) for client in others))
+            children = [child for reply in replies for child in reply or ()]
+        await asyncio.gather(*map(self.suspend, children))
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
         """Make the coordinator resume a waiting run, using the code of `compiled`."""

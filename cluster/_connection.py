@@ -14,20 +14,20 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import NO_OWNER, Submitted
+from agentraft_ray._engine.connection import NO_OWNER, SUSPEND_S, Submitted
 from agentraft_ray._engine.manager import repeat_scan
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._result import RunResult, error_result
-from agentraft_ray._util.identity import is_single_run
+from agentraft_ray._util.signals import exit_on_stop_signals
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
 from agentraft_ray.coordinator._coordinator import Coordinator, background_result
-from agentraft_ray.errors import StoreError, StoreUnavailable
+from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
@@ -99,10 +99,11 @@ class ClusterConnection:
         self.notices = cluster.notices
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
+        self._suspensions: set[asyncio.Task[None]] = set()
         self._followed: Counter[str] = Counter()
         self._scanner: asyncio.Task[None] | None = None
         self._no_owner = ThrottledWarning()
-        self._continues = ThrottledWarning()
+        self._not_suspended = ThrottledWarning()
 
     async def run(
         self,
@@ -123,20 +124,37 @@ class ClusterConnection:
             if on_waiting is None
             else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
         )
+        work = self._run_or_suspend(run_id, task, budget, relay, report)
+        with waits_for_run():
+            return await _await_and_flush(self.call(work), relay)
+
+    async def _run_or_suspend(
+        self,
+        run_id: str,
+        task: Task | TaskRecord | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None,
+    ) -> RunResult:
         try:
-            with waits_for_run():
-                return await _await_and_flush(
-                    self.call(self._run(run_id, task, budget, relay, report)), relay
-                )
+            return await self._run(run_id, task, budget, hook, on_waiting)
         except asyncio.CancelledError:
-            if is_single_run(run_id):
-                self._continues.log(
-                    "run %s continues on the cluster, although its caller was cancelled. Try again "
-                    "with the same id, because a new run would repeat its effects. To stop the "
-                    "run, call cancel.",
-                    run_id,
-                )
+            # The caller may try again with a new run, so this one must have stopped by then. A
+            # second cancellation does not end the task.
+            if not self.cluster.is_closed:
+                suspension = asyncio.create_task(self._suspend(run_id))
+                self._suspensions.add(suspension)
+                suspension.add_done_callback(self._suspensions.discard)
+                await asyncio.wait([suspension], timeout=SUSPEND_S)
             raise
+
+    async def _suspend(self, run_id: str) -> None:
+        try:
+            await self.cluster.suspend(run_id)
+        except AgentRaftError as error:
+            self._not_suspended.log(
+                "run %s could not be suspended, and may continue: %s", run_id, error
+            )
 
     async def _run(
         self,
@@ -263,7 +281,7 @@ class ClusterConnection:
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop and await its result."""
-        return await self.cluster.background.wait(work)
+        return await self.cluster.background.wait(work, wait_s=SUSPEND_S)
 
     def map_dataset(
         self,
@@ -306,7 +324,8 @@ class ClusterConnection:
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine on the cluster's event loop and block until it returns."""
-        return self.cluster.background.run(work)
+        with exit_on_stop_signals():
+            return self.cluster.background.run(work, wait_s=SUSPEND_S)
 
     async def close(self) -> None:
         """Stop scanning and following background runs. The runs continue on the cluster."""

@@ -228,6 +228,7 @@ class RunSubmission(_Message, frozen=True):
         budget: The budget of a new run, or None to use the definition's budget.
         passive: Whether to avoid taking ownership of the run while it waits for an operator, or for
             a decision under another live owner.
+        is_awaited: See `RunRequest`.
     """
 
     run_id: str
@@ -237,6 +238,7 @@ class RunSubmission(_Message, frozen=True):
     trace: str = ""
     budget: BudgetSpec | None = None
     passive: bool = False
+    is_awaited: bool = False
 
 
 class SubmissionAccepted(_Message, frozen=True):

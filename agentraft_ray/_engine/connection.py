@@ -22,6 +22,9 @@ NO_OWNER = (
 )
 """The warning of `ManagerConnection.wake`, with a placeholder for the run id."""
 
+SUSPEND_S = 10.0
+"""The time for an interrupted caller to suspend its run, including the effects in flight."""
+
 
 class MapDataset(Protocol):
     """A function that runs the rows of a Ray Dataset as a batch."""
@@ -74,7 +77,7 @@ class ManagerConnection(Protocol):
         """Start or resume a run, and return its result when it finishes or has to wait.
 
         If `on_waiting` is given, it is called when the run has to wait, and this call does not
-        return at that point.
+        return at that point. Cancelling the call suspends the run and its child runs.
         """
 
     async def submit(
@@ -110,6 +113,7 @@ class ManagerConnection(Protocol):
         """Run a coroutine to completion from synchronous code.
 
         `may_block_loop` allows this even if an event loop is running in the calling thread.
+        Ctrl-C, SIGTERM and SIGHUP cancel the coroutine.
         """
 
     async def close(self) -> None:

@@ -30,10 +30,14 @@ __all__ = [
     "RunReport",
     "RunRequest",
     "UnloadedRun",
+    "in_background",
 ]
 
 P = TypeVar("P", bound=HostedPipeline)
 P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
+
+in_background = contextvars.ContextVar("agentraft_in_background", default=False)
+"""Whether new runs have no caller that waits for them. Child runs inherit it from their parent."""
 
 
 class PipelineFinder(Protocol[P_co]):
@@ -114,6 +118,8 @@ class RunRequest(Generic[P]):
             or for a service under another live owner.
         is_adoption: Whether a scan has found the run. A passive request then ends instead of
             watching a run that it cannot claim.
+        is_awaited: Whether a program waits for the run in a persistent manager, and would notice
+            that it has stopped probing a service.
     """
 
     run_id: str
@@ -126,6 +132,7 @@ class RunRequest(Generic[P]):
     restart: bool = False
     passive: bool = False
     is_adoption: bool = False
+    is_awaited: bool = False
 
     def followers(self) -> dict[Follower, bool]:
         """Return ``{follower: listening}``, or an empty dict if the request has no follower."""
@@ -138,7 +145,7 @@ class PendingRun(Generic[P]):
 
     Attributes:
         rewound: A description of the records that the log has lost, or "".
-        passive: See `RunRequest`, also for `is_adoption`.
+        passive: See `RunRequest`, also for `is_adoption` and `is_awaited`.
         yields_until: The event loop time until which a passive run is left to another live owner,
             whatever it waits for.
         is_released: Whether the last caller that followed the run has stopped following it.
@@ -158,6 +165,7 @@ class PendingRun(Generic[P]):
     is_released: bool = False
     is_suspended: bool = False
     is_adoption: bool = False
+    is_awaited: bool = False
     was_registered: bool = False
     is_stale: bool = False
     has_warned: bool = False

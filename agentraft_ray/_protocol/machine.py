@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, transitions
 from agentraft_ray._protocol.attempt import EXTERNAL_WAIT_PHASES, PERMIT_PHASES, Phase
 from agentraft_ray._protocol.command_types import BaseCommand, Cancel
@@ -28,7 +30,9 @@ from agentraft_ray._protocol.messages import (
     FindEffect,
     Ready,
     ReleasePermit,
+    RunStep,
     StepCalled,
+    StepRaised,
     WaitEntry,
 )
 from agentraft_ray._protocol.records import RunParked, RunResumed, Wait, waits_only_for_humans
@@ -50,6 +54,10 @@ class RunMachine(Run):
         state: The state rebuilt from a log in which that owner was the last to take over the run.
         encrypt: Converts record bytes to stored bytes, or None to store them unchanged.
         listening: Whether the run has observers and therefore needs `Announce` commands.
+
+    Attributes:
+        is_unattended: Whether nobody would notice that the run has stopped probing a service. It
+            then probes until the outage timeout, even if the service has never responded.
     """
 
     __slots__ = (
@@ -61,6 +69,7 @@ class RunMachine(Run):
         "_is_drained",
         "_is_started",
         "_listed",
+        "is_unattended",
     )
 
     def __init__(
@@ -73,6 +82,7 @@ class RunMachine(Run):
         self._full: tuple[Ready, ...] = ()  # full appends that precede the one being built
         self._is_started = False
         self._is_drained = False
+        self.is_unattended = False
         self._has_gates = any(spec.approve_before for spec in self.plan.spec.block)
         self._entries = self._wait_entries()
         self._listed: tuple[WaitEntry, ...] = ()  # Each owner lists all waits again.
@@ -129,6 +139,8 @@ class RunMachine(Run):
                 if type(event) is StepCalled and call.token == self.token:
                     calls.called_late(self, event)
             else:
+                if self.is_unattended and type(event) is StepRaised and event.outage is not None:
+                    event = replace(event, outage=replace(event.outage, has_answered=True))
                 rule(self, attempt, event)
                 if self.in_flight and self.state.finished is None:
                     self.record_estimates()
@@ -184,6 +196,16 @@ class RunMachine(Run):
                 action()
 
     # --- records and commands out ---
+
+    def command(self, command: AnyCommand) -> None:
+        """Queue a command. A step of a run that is about to be poisoned reports outages at once.
+
+        A call that waits inside its step writes no record. Restarts during that wait would
+        therefore look like crashes that the run has caused.
+        """
+        if type(command) is RunStep and self.state.claims >= self.policies.max_claims:
+            command = replace(command, replay=replace(command.replay, is_probing=True))
+        super().command(command)
 
     def take_ready(self) -> Ready | None:
         """Return the next records and commands, or None if there are none.

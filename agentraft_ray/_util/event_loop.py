@@ -70,7 +70,7 @@ class EventLoopThread:
             )
         ended = threading.Event()
         try:
-            future = self.start(_run_and_signal(work, ended))
+            future = self.start(_run_and_signal(work, ended.set))
         except StoreUnavailable:
             work.close()  # Avoid a warning about a coroutine that is never awaited.
             raise
@@ -81,11 +81,23 @@ class EventLoopThread:
             ended.wait(wait_s)
             raise
 
-    async def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` and await its result from the caller's loop. Cancellation propagates."""
+    async def wait(self, work: Coroutine[Any, Any, T], *, wait_s: float = 0.0) -> T:
+        """Run `work` and await its result from the caller's loop.
+
+        Cancelling the call cancels the work, which then has `wait_s` seconds to finish.
+        """
         if asyncio.get_running_loop() is self._loop:
             return await work
-        return await asyncio.wrap_future(self.start(work))
+        if not wait_s or self._is_stopped:
+            return await asyncio.wrap_future(self.start(work))
+        ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+        future = self.start(_run_and_signal(work, lambda: ended.set_result(None)))
+        try:
+            return await asyncio.wrap_future(future)
+        except asyncio.CancelledError:
+            future.cancel()
+            await asyncio.wait([asyncio.wrap_future(ended)], timeout=wait_s)
+            raise
 
     def call(self, fn: Callable[[], object]) -> None:
         """Schedule `fn` with the caller's context. Raise StoreUnavailable once closed."""
@@ -113,11 +125,11 @@ class EventLoopThread:
         self._loop.close()
 
 
-async def _run_and_signal(work: Coroutine[Any, Any, T], ended: threading.Event) -> T:
+async def _run_and_signal(work: Coroutine[Any, Any, T], on_end: Callable[[], None]) -> T:
     try:
         return await work
     finally:
-        ended.set()
+        on_end()
 
 
 _run_sync_loop: EventLoopThread | None = None

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import dis
 import functools
 import inspect
 import sys
 import threading
 import traceback
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
-from types import MethodType
+from types import CodeType, MethodType
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._util.in_evaluation import in_evaluation
@@ -191,11 +192,37 @@ def _is_awaited() -> bool:
         code = frame.f_code
         if code.co_name == "run_in_executor":
             return True
+        if code is Executor.map.__code__:
+            return False
         if is_compiled and "run_in_executor" in code.co_names:
-            return {"submit", "map"}.isdisjoint(code.co_names)
+            method = _find_called_method(code, frame.f_lasti)
+            if method is None:  # The method was assigned to a variable.
+                return "submit" not in code.co_names
+            return method == "run_in_executor"
         if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
             break
     return False
+
+
+@functools.lru_cache(maxsize=256)
+def _find_called_method(code: CodeType, offset: int) -> str | None:
+    """Return the name of the method that the instruction at `offset` calls, or None if unknown.
+
+    A call and the lookup of its method start at the same position in the source.
+    """
+    methods: dict[tuple[int | None, int], str] = {}
+    start = None
+    for instruction in dis.get_instructions(code):
+        if instruction.offset > offset:
+            break
+        positions = instruction.positions
+        if positions is None or positions.col_offset is None:
+            start = None
+            continue
+        start = (positions.lineno, positions.col_offset)
+        if instruction.opname in ("LOAD_METHOD", "LOAD_ATTR"):
+            methods[start] = instruction.argval
+    return None if start is None else methods.get(start)
 
 
 def _run_outside_step(submitter: Context, job: Callable[[], Any]) -> Any:

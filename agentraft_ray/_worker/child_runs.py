@@ -58,6 +58,7 @@ T = TypeVar("T")
 _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
 _MAX_ORIGIN_CHARS = 100
 _POLL_S = 0.1
+_RELEASED = ("drained", "suspended")  # The waits that a parent ends by resuming its child.
 # The cache is limited, because a step that builds its child's pipeline needs a new coordinator each
 # time.
 _MAX_IDLE_COORDINATORS = 16
@@ -234,6 +235,14 @@ class _Wrapped:
             await self.coordinator.result().close()
 
 
+@dataclass(slots=True)
+class _Running:
+    """The task that drives a child run, and the runs that have requested the child."""
+
+    work: asyncio.Task[RunResult]
+    parents: set[str]
+
+
 class ChildRuns:
     """A runner that starts and follows the child runs of one process's steps.
 
@@ -249,8 +258,9 @@ class ChildRuns:
         self._parent = parent
         # Keyed by the id of the pipeline, least recently used first.
         self._coordinators: dict[int, _Wrapped] = {}
-        self._running: dict[str, asyncio.Future[RunResult]] = {}
-        self._leaving: set[asyncio.Future[None]] = set()
+        self._running: dict[str, _Running] = {}
+        self._by_parent: dict[str, set[str]] = {}  # The keys of `_running`.
+        self._leaving: set[asyncio.Future[Any]] = set()
 
     async def fork(self, child: ChildRequest, revision: Revision) -> bool:
         """Create `child` as a fork, or return False if the earlier child keeps its result.
@@ -280,7 +290,7 @@ class ChildRuns:
         """Start or resume a child run, and return its result when it finishes or waits.
 
         In a batch, `on_load` receives the notices of the child's slow, refused and timed-out calls.
-        If this call is cancelled, the child continues. See `stop_children`.
+        If this call is cancelled, the child continues. See `release` and `stop_children`.
         """
         with self._get_coordinator(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
@@ -331,22 +341,41 @@ class ChildRuns:
 
         run_id = child.run_id
         coordinator = wrapped.coordinator.result()
-        work = self._running.get(run_id)
-        if work is None or work.done():
-            driving = _drive_or_wait(coordinator, child, mode)
-            work = self._running[run_id] = asyncio.ensure_future(driving)
-            work.add_done_callback(lambda done: self._forget(run_id, done))
-        wrapped.use_until_done(work)
+        running = self._running.get(run_id)
+        if running is None or running.work.done():
+            self._forget(run_id)
+            work = asyncio.create_task(_drive_or_wait(coordinator, child, mode))
+            running = self._running[run_id] = _Running(work, set())
+            work.add_done_callback(lambda done: self._on_done(run_id, done))
+        running.parents.add(child.task.parent)
+        self._by_parent.setdefault(child.task.parent, set()).add(run_id)
+        wrapped.use_until_done(running.work)
         with waits_for_run(), coordinator.connection.notices.listening(on_notice, run_id):
-            return await asyncio.shield(work)
+            return await asyncio.shield(running.work)
+
+    async def release(self, parent: str | None = None) -> None:
+        """Suspend the child runs of a run that has stopped, or of all runs, and wait for that.
+
+        Their effects in flight finish. A child that a fork of `parent` also waits for continues.
+        """
+        works = []
+        for run_id in list(self._running if parent is None else self._by_parent.pop(parent, ())):
+            running = self._running[run_id]
+            if parent is not None:
+                running.parents.remove(parent)
+                if running.parents:
+                    continue
+            self._forget(run_id)
+            running.work.cancel()
+            self._keep_until_done(running.work)
+            works.append(running.work)
+        if works:
+            await asyncio.wait(works)
 
     async def close(self) -> None:
         """Release the child runs in progress, so that another coordinator can resume them."""
-        await asyncio.gather(*self._leaving)
-        running = list(self._running.values())
-        for work in running:
-            work.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await self.release()
+        await asyncio.gather(*self._leaving, return_exceptions=True)
         coordinators = self._coordinators
         self._coordinators = {}
         for wrapped in coordinators.values():
@@ -363,19 +392,25 @@ class ChildRuns:
             for key in [key for key, other in self._coordinators.items() if not other.users][
                 :-_MAX_IDLE_COORDINATORS
             ]:
-                self._clean_up(self._coordinators.pop(key).close())
+                self._keep_until_done(asyncio.create_task(self._coordinators.pop(key).close()))
         self._coordinators[id(pipeline)] = wrapped
         return wrapped
 
-    def _clean_up(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in a task that `close` waits for."""
-        task = asyncio.ensure_future(work)
+    def _keep_until_done(self, task: asyncio.Task[Any]) -> None:
+        """Make `close` wait for a task."""
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
-    def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
-        if self._running.get(run_id) is work:
-            del self._running[run_id]
+    def _forget(self, run_id: str) -> None:
+        running = self._running.pop(run_id, None)
+        for parent in () if running is None else running.parents:
+            self._by_parent[parent].remove(run_id)
+            if not self._by_parent[parent]:
+                del self._by_parent[parent]
+
+    def _on_done(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
+        if (running := self._running.get(run_id)) is not None and running.work is work:
+            self._forget(run_id)
         if not work.cancelled():
             # Mark the exception as retrieved, because the caller may have been cancelled.
             work.exception()
@@ -448,7 +483,7 @@ async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode
             await coordinator.connection.call(cancel_if_abandoned(logs, run_id, task.parent))
             result = await coordinator.resume(run_id)
         if result.status not in ("running", "waiting") or (
-            result.is_parked and all(wait.kind != "drained" for wait in result.waits)
+            result.is_parked and all(wait.kind not in _RELEASED for wait in result.waits)
         ):
             return result
         mode = "resume"

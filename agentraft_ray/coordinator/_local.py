@@ -15,10 +15,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import NO_OWNER, Submitted
+from agentraft_ray._engine.connection import NO_OWNER, SUSPEND_S, Submitted
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
-from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest, in_background
 from agentraft_ray._engine.manager import SCAN_INTERVAL_S, RunManager, repeat_scan
 from agentraft_ray._engine.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._engine.window import OnWaiting, RunWait
@@ -32,6 +32,7 @@ from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.signals import exit_on_stop_signals
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_runner import has_outlived_its_step
@@ -64,8 +65,6 @@ __all__ = ["LocalConnection"]
 _log = logging.getLogger("agentraft_ray")
 
 T = TypeVar("T")
-
-_INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release its run.
 
 
 class _Host:
@@ -126,7 +125,7 @@ class _Host:
             if not self._background_task.cancelling():
                 self._background_task.cancel()
             await asyncio.wait([self._background_task])
-        left = await self.manager.close()
+        left, _ = await asyncio.gather(self.manager.close(), self.hosted.children.release())
         if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
             self.has_no_callers.clear()
             with contextlib.suppress(TimeoutError):
@@ -225,10 +224,17 @@ class _Caller:
                 self._on_waiting = None
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(manager.scheduler.drain_s):
-                        await self._wait()
+                        await self._wait_until_released()
             raise
         finally:
             await self._leave()
+
+    async def _wait_until_released(self) -> None:
+        children = self._host.hosted.children
+        await children.release(self._run_id)
+        await self._wait()
+        # A step may have started another child before its cancellation arrived.
+        await children.release(self._run_id)
 
     def _begin_waiting(self) -> None:
         self._task = asyncio.current_task()
@@ -485,7 +491,7 @@ class LocalConnection:
         try:
             host = await self._open()
             caller = _Caller(host, self._client, run_id, hook, on_waiting)
-            submission = self._submission(host, run_id, task, budget, in_background=False)
+            submission = self._submission(host, run_id, task, budget, is_background=False)
             with _marking_run():
                 await caller.start(submission)
         except DurabilityUnverified:
@@ -514,12 +520,12 @@ class LocalConnection:
     ) -> tuple[bool, _BackgroundCaller]:
         """Submit a run, and return whether it was created and the caller that follows it."""
         host = await self._open()
-        submission = self._submission(host, run_id, task, budget, in_background=True)
+        submission = self._submission(host, run_id, task, budget, is_background=True)
         created = False
         caller = host.background.get(run_id)
         if caller is None or not caller.is_following:
             caller = _BackgroundCaller(host, self._client, run_id, hook)
-            with _marking_run():
+            with _marking_run(), assigned(in_background, True):
                 created = await caller.start(submission)
             return created, caller
         if pending := host.manager.pending.get(run_id):
@@ -556,7 +562,7 @@ class LocalConnection:
             if not manager.holds(run_id):
                 request = RunRequest(run_id, host.hosted, passive=True, is_adoption=True)
                 caller = _BackgroundCaller(host, self._client, run_id, host.scan_hook)
-                with _marking_run():
+                with _marking_run(), assigned(in_background, True):
                     await caller.start(request)
 
     async def wake(self, run_id: str) -> None:
@@ -594,7 +600,7 @@ class LocalConnection:
         task: Task | TaskRecord | None,
         budget: Budget | None,
         *,
-        in_background: bool,
+        is_background: bool,
     ) -> RunRequest[LocalPipeline]:
         if reminder := host.reminders.pop(run_id, None):
             reminder.cancel()
@@ -611,8 +617,8 @@ class LocalConnection:
             None if task is None else task_record(task, self._compiled.limits),
             budget=None if budget is None else budget_spec(budget),
             trace=current_trace(),
-            restart=not in_background,
-            passive=in_background and task is None,
+            restart=not is_background,
+            passive=is_background and task is None,
         )
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -661,7 +667,8 @@ class LocalConnection:
                     "run_sync() must not be called inside a running event loop. Use `await "
                     "coordinator.run(task)`."
                 )
-        return run_sync_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
+        with exit_on_stop_signals():
+            return run_sync_loop().run(self._close_after(work), wait_s=SUSPEND_S)
 
     async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
         state = self._state()

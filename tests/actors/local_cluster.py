@@ -728,7 +728,9 @@ class Client:
     ) -> Subscriber:
         record = None if task is None else task_record(task, self.cluster.limits)
         hook = self.events.setdefault(run_id, []).append if listens else None
-        submission = RunSubmission(run_id, compiled.identity, record, listens, current_trace())
+        submission = RunSubmission(
+            run_id, compiled.identity, record, listens, current_trace(), is_awaited=until_waiting
+        )
         return Subscriber(
             compiled, self.store, NoCipher(), submission, hook, until_waiting=until_waiting
         )

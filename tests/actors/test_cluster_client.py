@@ -147,12 +147,16 @@ def test_events_reach_hook_after_submitter_loop_ends(
     assert len(seen) == 1
 
 
-async def test_cancelled_call_warns_that_its_run_continues(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    with cluster_of(FakeCoordinator()) as cluster, pytest.raises(TimeoutError):
-        await asyncio.wait_for(coordinator_of(cluster).run(ONE), 0.05)
-    assert "run one continues on the cluster" in caplog.text
+@pytest.mark.parametrize("is_submitted", [False, True])
+async def test_cancelled_call_suspends_its_run_before_it_raises(is_submitted: bool) -> None:
+    peer = FakeCoordinator()
+    with cluster_of(peer) as cluster:
+        coordinator = coordinator_of(cluster)
+        if is_submitted:
+            await coordinator.submit(ONE)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(coordinator.run(ONE), 0.05)
+        assert peer.suspended == ([] if is_submitted else ["one"])
 
 
 @pytest.mark.parametrize("has_hook", [False, True])

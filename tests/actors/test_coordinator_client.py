@@ -45,6 +45,7 @@ class FakeCoordinator:
     def __init__(self) -> None:
         self.receiver: Any = None
         self.submitted: list[str] = []
+        self.suspended: list[str] = []
         self.outcomes: list[Outcome] = []  # Each outcome is pushed when its run is submitted.
         self.on_submit: Callable[[], object] = lambda: None
         self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda submission: (
@@ -69,6 +70,9 @@ class FakeCoordinator:
             )
             self.on_submit()
             return encode([self.accept(submission) for submission in asked])
+        if method == "suspend":
+            self.suspended.append(args[1])
+            return []
         assert method == "register"
         return encode(Loaded(COMPILED.identity))
 

@@ -60,3 +60,17 @@ async def test_runs_wait_out_provider_outage_and_each_pays_for_one_call(
         assert (await client.result(subscriber)).success
     assert provider.paid == dict.fromkeys(runs, 1)
     await cluster.check(*runs)
+
+
+async def test_only_an_awaited_run_stops_probing_an_unknown_service_early(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray._protocol.outage._UNKNOWN_SERVICE_TIMEOUT_S", 0.0)
+    cluster, provider = await start(), Provider()
+    client = await cluster.client()
+    compiled = client.host([Step("ask", provider.ask)])
+    submitted = await client.submit(compiled, "submitted")
+    awaited = await client.run(compiled, "awaited", until_waiting=True)
+    assert (awaited.status, awaited.resume_at) == ("waiting", None)
+    provider.is_down = False
+    assert (await client.result(submitted)).success

@@ -86,6 +86,9 @@ class Chain:
         coordinator = self.coordinator(names)
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
         await self.begun.wait()
+        await self.crash(coordinator, work)
+
+    async def crash(self, coordinator: Coordinator, work: asyncio.Task[RunResult]) -> None:
         manager = await coordinator.connection.manager()
         manager.scheduler.drain_s = 0.05
         self.store.table.release_lease(manager.owner.id)
@@ -321,6 +324,33 @@ async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
     assert (await chain.coordinator("bc").resume("r")).success, (
         "a manual resume restarts a poisoned run"
     )
+
+
+@pytest.mark.slow
+async def test_crashes_while_a_call_waits_for_a_service_do_not_poison_the_run(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class Waiting(Chain):
+        async def step(self, ctx: StepContext) -> str:
+            return await ctx.call(self.read, name="read")
+
+        async def read(self) -> str:
+            if self.block:
+                raise ConnectionRefusedError(111, "Connection refused")
+            return "fine"
+
+    chain = Waiting()
+    caplog.set_level("INFO", "agentraft_ray")
+    for _ in range(2 * Limits()._max_claims + 1):
+        caplog.clear()
+        coordinator = chain.coordinator("bc")
+        work = asyncio.create_task(coordinator.run(Task("t", id="r")))
+        while not work.done() and "is waiting for" not in caplog.text:
+            await asyncio.sleep(0.01)
+        assert not work.done(), work.result().error
+        await chain.crash(coordinator, work)
+    chain.block = False
+    assert (await chain.coordinator("bc").resume("r")).success
 
 
 # --- forks ---

@@ -152,3 +152,22 @@ async def test_verifier_outage_does_not_rerun_step() -> None:
         )
     assert {result.status for result in results} == {"succeeded"}
     assert set(ran.values()) == {1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_submitted_run_keeps_probing_a_service_that_has_never_responded(
+    is_child: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray._protocol.outage._UNKNOWN_SERVICE_TIMEOUT_S", 0.0)
+    ask = Step("ask", Provider(outage_s=1.0))
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(ask, {})
+
+    step = Step("parent", parent) if is_child else ask
+    async with asyncio.timeout(20), wrap(step, store="memory") as coordinator:
+        awaited = await coordinator.run(Task("t"))
+        assert (awaited.status, awaited.resume_at) == ("waiting", None)
+        handle = await coordinator.submit(Task("t"))
+        assert (await handle.result()).success

@@ -27,12 +27,14 @@ from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.records import needs_human
+from agentraft_ray._util.identity import is_single_run
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.errors import StoreError
 
 # The type of a marker in a run's event stream. New listeners receive the events after it.
 _ATTACHED = "attached"
+_RELEASE_POLL_S = 0.02
 
 
 class RunFollowers(Generic[P]):
@@ -88,6 +90,7 @@ class RunFollowers(Generic[P]):
                     request.hosted,
                     passive=request.passive,
                     is_adoption=request.is_adoption,
+                    is_awaited=request.is_awaited,
                 )
             )
         elif request.follower is not None:
@@ -127,6 +130,28 @@ class RunFollowers(Generic[P]):
             self._appends.after(partial(self._scheduler.release, suspends=run.is_suspended), run)
             return True
         return False
+
+    async def suspend(self, run: ManagedRun[P]) -> None:
+        """Release a persistent manager's run, and wait until it has left or `drain_s` has passed.
+
+        A batch row then waits for an owner, and any other run for `resume`. The followers are
+        notified as for any other wait.
+        """
+        is_row = bool(run.batch) and not run.state.task.parent
+        run.is_suspended = not is_row
+        self._appends.after(partial(self._scheduler.release, suspends=run.is_suspended), run)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._scheduler.drain_s):
+                while not run.is_gone:  # noqa: ASYNC110 - a run can leave in many ways
+                    await asyncio.sleep(_RELEASE_POLL_S)
+
+    def abandon_pending(self, run_id: str) -> None:
+        """Keep a run that is being restored from starting, unless it has a follower."""
+        pending = self._registry.pending.get(run_id)
+        if pending is not None and not pending.followers:
+            pending.is_released = True
+            pending.is_suspended = is_single_run(run_id)
+            pending.wake()
 
     def unfollow(self, run_id: str, follower: Follower) -> None:
         """Stop notifying a follower.
@@ -197,8 +222,9 @@ class RunFollowers(Generic[P]):
             self._report_wait_soon(run, checks_owner=False)
             return
         self._restorer.on_run_left(run)
+        is_ordinary_wait = self._registry.persistent and run.is_suspended
         for follower in run.followers:
-            if follower.waiting(run):
+            if follower.waiting(run) and not is_ordinary_wait:
                 follower.on_failed(run.run_id, self._registry.closed_error(run.run_id), run)
 
     def _report_wait_soon(self, run: ManagedRun[P], *, checks_owner: bool) -> None:

@@ -177,6 +177,7 @@ class RunRestorer(Generic[P]):
             pending.rewound = pending.rewound or new.rewound
             pending.is_released = pending.is_released and new.is_released
             pending.is_adoption = pending.is_adoption and new.is_adoption
+            pending.is_awaited = pending.is_awaited or new.is_awaited
             for follower, listens in new.followers.items():
                 pending.followers[follower] = listens or pending.followers.get(follower, False)
             if pending.passive and not new.passive:

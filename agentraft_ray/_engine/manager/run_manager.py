@@ -160,6 +160,7 @@ class RunManager(Generic[P]):
             self._tasks,
             self._inboxes,
             self._queue.start,
+            persistent=persistent,
             listening=on_event is not None,
             collects_commits=collects_commits,
         )
@@ -217,6 +218,8 @@ class RunManager(Generic[P]):
         self.holds = self._registry.holds
         self.submit = admitter.submit
         self.release = self._followers.release
+        self.suspend = self._followers.suspend
+        self.abandon_pending = self._followers.abandon_pending
         self.unfollow = self._followers.unfollow
         self.recover = self._restorer.recover
         self.restart = self._restorer.restart

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Generic
 
 from agentraft_ray._engine.append_queue import AppendQueue
-from agentraft_ray._engine.managed_run import ManagedRun, P, PendingRun, RunRequest
+from agentraft_ray._engine.managed_run import ManagedRun, P, PendingRun, RunRequest, in_background
 from agentraft_ray._engine.manager.inboxes import InboxReader
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.recovery import rewound_record
@@ -29,6 +29,7 @@ class RunStarter(Generic[P]):
 
     Args:
         on_start: Called before each run starts.
+        persistent: See `RunManager`.
         listening: Whether runs announce events even if no follower listens.
         collects_commits: See `RunManager`.
     """
@@ -43,6 +44,7 @@ class RunStarter(Generic[P]):
         inboxes: InboxReader[P],
         on_start: Callable[[], None],
         *,
+        persistent: bool,
         listening: bool,
         collects_commits: bool,
     ) -> None:
@@ -53,6 +55,7 @@ class RunStarter(Generic[P]):
         self._tasks = tasks
         self._inboxes = inboxes
         self._on_start = on_start
+        self._persistent = persistent
         self._listening = listening
         self._collects_commits = collects_commits
 
@@ -66,7 +69,7 @@ class RunStarter(Generic[P]):
         if commits is not None:
             commits.expect(state.plan.size)
         run = self._new_run(
-            PendingRun(request.run_id, request.followers()),
+            PendingRun(request.run_id, request.followers(), is_awaited=request.is_awaited),
             request.hosted,
             state,
             admission.trace,
@@ -129,6 +132,10 @@ class RunStarter(Generic[P]):
             listening=self._listening,
         )
         run.commits = commits
+        if self._persistent:
+            run.machine.is_unattended = not pending.is_awaited and not run.batch
+        else:
+            run.machine.is_unattended = run.context.get(in_background, False) and not run.batch
         run.lapses = self._owner.lapses
         self._on_start()
         # A user may retry a child after its parent has ended.
