@@ -331,10 +331,17 @@ class Guard:
         name: str | None = None,
         entity: EntityNames = (),
         repeatable: bool = False,
+        atomic: bool = False,
     ) -> F: ...
     @overload
     def effect(
-        self, /, *, name: str | None = None, entity: EntityNames = (), repeatable: bool = False
+        self,
+        /,
+        *,
+        name: str | None = None,
+        entity: EntityNames = (),
+        repeatable: bool = False,
+        atomic: bool = False,
     ) -> Callable[[F], F]: ...
     def effect(
         self,
@@ -344,6 +351,7 @@ class Guard:
         name: str | None = None,
         entity: EntityNames = (),
         repeatable: bool = False,
+        atomic: bool = False,
     ) -> Any:
         """Declare a function as an effect. Without `function`, return a decorator.
 
@@ -363,6 +371,9 @@ class Guard:
                 `entity`, the effects whose rules take `trace` share one lease per guard.
             repeatable: Whether a further call with equal arguments is a further action. If not, it
                 raises `EffectRepeated`, in this step and in all other steps of the run.
+            atomic: Whether the function changes nothing except through HTTP requests. It is then
+                repeated without a question if its only write found no connection or received
+                status 429.
 
         Returns:
             The wrapper, or the decorator.
@@ -372,7 +383,9 @@ class Guard:
                 another function of this guard has the same name, or `entity` names no parameter.
         """
         if function is ...:
-            return partial(self.effect, name=name, entity=entity, repeatable=repeatable)
+            return partial(
+                self.effect, name=name, entity=entity, repeatable=repeatable, atomic=atomic
+            )
         _check_declarable(function)
         info = describe_tool(function, name)
         earlier = self._tools.get(info.name, info).function or function
@@ -386,7 +399,9 @@ class Guard:
             _check_parameters(rule, info)
         if names := checked_entity(entity, info):
             self._entities[info.name] = names
-        declaration = DeclaredEffect(self, info.name, function, info.defaults, repeatable)
+        declaration = DeclaredEffect(
+            self, info.name, function, info.defaults, repeatable, is_atomic=atomic
+        )
         wrapper = wrap_as_effect(function, declaration, info.name)
         mark(wrapper, function, declaration, info.name)
         # Only the wrapper is importable. The original would be pickled with a copy of its globals.
@@ -553,13 +568,21 @@ class Guard:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeclaredEffect:
-    """The declaration that `Guard.effect` makes. `function` is the undecorated function."""
+    """The declaration that `Guard.effect` makes.
+
+    Attributes:
+        function: The undecorated function.
+        is_atomic: Whether the function changes nothing except through HTTP requests.
+        is_mcp: Whether the function only calls a tool of an MCP server.
+    """
 
     guard: Guard
     name: str
     function: Callable[..., Any]
     defaults: Mapping[str, Any]
     is_repeatable: bool
+    is_atomic: bool = False
+    is_mcp: bool = False
 
     async def run_unrecorded(self, call: partial[Any], task: Task) -> Any:
         """Check and perform a call of the wrapper, for a step that a test calls directly.

@@ -77,6 +77,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[False] = False,
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
@@ -88,6 +89,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[False] = False,
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
@@ -99,6 +101,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[True],
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
@@ -110,6 +113,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[True],
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
@@ -121,6 +125,7 @@ if TYPE_CHECKING:
             *args: object,
             kwargs: Mapping[str, object],
             keyed: bool = False,
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
@@ -132,6 +137,7 @@ if TYPE_CHECKING:
             *args: object,
             kwargs: Mapping[str, object],
             keyed: bool = False,
+            atomic: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
         def once(self, *_: Any, **__: Any) -> Any:  # type: ignore[misc]

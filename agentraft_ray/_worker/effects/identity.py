@@ -29,6 +29,7 @@ class EffectSpec:
         arguments: The arguments that its rules check, by parameter name.
         is_keyed: Whether it has an idempotency key, so that it may run again after an unknown
             outcome.
+        is_atomic: Whether its function changes nothing except through HTTP requests.
         is_for_model: Whether an agent's model receives the result, and can do without it.
     """
 
@@ -37,6 +38,7 @@ class EffectSpec:
     declared: DeclaredEffect | None
     arguments: dict[str, Any]
     is_keyed: bool = False
+    is_atomic: bool = False
     is_for_model: bool = False
 
 

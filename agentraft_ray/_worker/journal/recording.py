@@ -100,7 +100,13 @@ class TraceSpec:
 
 
 class ToolReport(Exception):
-    """An exception with which an adapter records that a tool has failed or paused."""
+    """An exception with which an adapter records that a tool has failed or paused.
+
+    Attributes:
+        is_refusal: Whether the tool has deliberately refused the call, as with `ModelRetry`.
+    """
+
+    is_refusal = False
 
     def text(self) -> str | None:
         """Return the error text that the model sees, or None if the tool paused for a human.
