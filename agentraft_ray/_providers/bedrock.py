@@ -14,6 +14,7 @@ from functools import cache, partial
 from typing import Any
 
 from agentraft_ray._providers.attachments import Content, text_in
+from agentraft_ray._providers.aws_regions import region_in
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
@@ -60,7 +61,8 @@ def _create_client(config: ProviderConfig) -> Any:
     if isinstance(config.api_key, str):
         signature = "bearer"
         core.register_component("token_provider", _ApiKey(config.api_key))
-    session = boto3.session.Session(region_name=config.region, botocore_session=core)
+    region = config.region or region_in(os.environ)
+    session = boto3.session.Session(region_name=region, botocore_session=core)
     return session.client(
         "bedrock-runtime",
         region_name=session.region_name or BEDROCK_REGION,

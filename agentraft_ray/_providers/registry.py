@@ -75,7 +75,7 @@ class Provider:
         sdk_finds_server: Whether the SDK selects the server, also from profiles and regions.
             Otherwise, a server outside `domain` counts as a compatible server of a third party.
         default_model: The model of a judge that names none. A small, cheap model is enough,
-            because a verdict is short.
+            because a verdict is short. Bedrock's prefix is replaced to suit the region.
         first_default_model: The `default_model` of release 0.7, if it has changed since. It stays
             in the identity of a judge that names no model, so that open batches continue.
         traits: Patterns of model names with their request options. The first match wins, and the
@@ -229,7 +229,7 @@ PROVIDERS: dict[str, Provider] = {
         domain="amazonaws.com",
         url_variables=("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"),
         sdk_finds_server=True,
-        default_model="global.anthropic.claude-haiku-5-5",
+        default_model="us.anthropic.claude-haiku-5-5",
         first_default_model="global.anthropic.claude-haiku-4-5-20251001-v1:0",
         traits=_BEDROCK_TRAITS,
         # An id without a vendor, such as the ARN of an inference profile, may stand for any model.

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from agentraft_ray._providers.aws_regions import aws_region, geography_of, region_in, with_geography
 from agentraft_ray._providers.registry import (
-    BEDROCK_REGION,
     PROVIDERS,
     VLLM,
     base_url_in,
@@ -24,6 +24,7 @@ __all__ = [
     "PROVIDER_VARIABLE",
     "FoundModel",
     "choose",
+    "default_model",
     "default_model_problem",
     "find",
     "judge_model",
@@ -51,10 +52,11 @@ class FoundModel(NamedTuple):
     region: str | None = None
 
 
-def find(environ: Mapping[str, str]) -> FoundModel | None:
+def find(environ: Mapping[str, str], step_with_model: str = "") -> FoundModel | None:
     """Return the installed provider that `environ` names or has credentials for, or None.
 
-    See `verifier.detect` for the rules.
+    See `verifier.detect` for the rules. `step_with_model` is a step of the pipeline that names a
+    model. Its author has chosen where the data goes, so credentials alone select no provider.
 
     Raises:
         VerifierUnavailable: The environment names a provider that cannot be used.
@@ -69,6 +71,8 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
         return _build_found_model(forced, environ)
     name = _first_with_credentials(environ)
     if name is None:
+        return None
+    if step_with_model and not _is_requested(name, step_with_model, environ):
         return None
     if not PROVIDERS[name].is_installed():
         _warn_not_installed(name)
@@ -129,15 +133,60 @@ def judge_model(provider: str | None, model: str | None) -> tuple[str | None, st
     return named or provider, name or None
 
 
-def default_model_problem(provider: str, environ: Mapping[str, str]) -> str:
-    """Return an error message if `environ` redirects a provider to another server, or else ""."""
+def default_model(provider: str, region: str | None, environ: Mapping[str, str]) -> str:
+    """Return the model of a judge that names none. On Bedrock, it depends on the region."""
+    model = PROVIDERS[provider].default_model
+    if provider != "bedrock":
+        return model
+    geography = geography_of(region or aws_region(environ))
+    # Without a geography, `default_model_problem` prevents every request.
+    return with_geography(model, geography) if geography else model
+
+
+def default_model_problem(
+    provider: str, environ: Mapping[str, str], region: str | None = None
+) -> str:
+    """Return the reason why a provider's default model cannot be used, or ""."""
     known = PROVIDERS.get(provider)
-    if known is None or (url := known.url_in(environ)) is None or known.owns(url):
+    if known is None:
         return ""
-    return (
-        f"needs the name of a model, because {' or '.join(known.url_variables)} selects "
-        f"another server: set {MODEL_VARIABLE} or pass model="
+    if (url := known.url_in(environ)) is not None and not known.owns(url):
+        reason = f"{' or '.join(known.url_variables)} selects another server"
+    elif provider == "bedrock" and not geography_of(region := region or aws_region(environ)):
+        reason = f"the default model has no profile that keeps requests near the region {region}"
+    else:
+        return ""
+    return f"needs the name of a model, because {reason}: set {MODEL_VARIABLE} or pass model="
+
+
+def _is_requested(provider: str, step_with_model: str, environ: Mapping[str, str]) -> bool:
+    """Return whether more than its credentials shows that the user wants this provider's judge.
+
+    Raises:
+        VerifierUnavailable: The environment names a judge, but leaves its provider open.
+    """
+    if provider == "bedrock" and _is_bedrock_enabled(environ):
+        return True
+    if not (model := environ.get(MODEL_VARIABLE, "").strip()):
+        warn_once(
+            f"Step {step_with_model!r} names a model, so the credentials in the environment select "
+            f"no judge, and the default verifier applies only rules. For a judge, set "
+            f"{MODEL_VARIABLE}=PROVIDER:NAME. To hide this message, set {PROVIDER_VARIABLE}=none."
+        )
+        return False
+    # AWS credentials serve many purposes, whereas the other keys serve only models.
+    candidates = [name for name, known in PROVIDERS.items() if known.has_credentials(environ)]
+    if candidates == [provider] and not PROVIDERS[provider].ambient:
+        return True
+    raise VerifierUnavailable(
+        f"{MODEL_VARIABLE} must name the judge's provider, because step {step_with_model!r} names "
+        f"a model of its own, got {model!r}. Set "
+        f"{' or '.join(f'{MODEL_VARIABLE}={name}:{model}' for name in candidates)}."
     )
+
+
+def _is_bedrock_enabled(environ: Mapping[str, str]) -> bool:
+    return environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
 
 
 def _forced_name(environ: Mapping[str, str]) -> str:
@@ -147,7 +196,7 @@ def _forced_name(environ: Mapping[str, str]) -> str:
 
 def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
     """Return the first provider with credentials, preferring one whose SDK is installed."""
-    is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
+    is_on = _is_bedrock_enabled(environ)
     named = [
         name
         for name, provider in PROVIDERS.items()
@@ -157,11 +206,7 @@ def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
 
 
 def _build_found_model(name: str, environ: Mapping[str, str]) -> FoundModel:
-    region = (
-        (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None)
-        if name == "bedrock"
-        else None
-    )
+    region = region_in(environ) if name == "bedrock" else None
     _, model = judge_model(name, environ.get(MODEL_VARIABLE, "").strip())
     return FoundModel(name, model, region)
 
@@ -186,13 +231,13 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
 
 def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> None:
     """Warn once per destination that outputs go to an automatically selected provider."""
-    model = found.model or PROVIDERS[found.provider].default_model
-    destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
+    model = found.model or default_model(found.provider, found.region, environ)
     warn_once(
-        f"No verifier was specified, and credentials for {found.provider} are in the environment. "
-        f"Task inputs, step outputs and tool calls will be sent to {destination} for verification. "
-        f"To keep them local, set {PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To accept "
-        f"this and hide the warning, set {PROVIDER_VARIABLE}={found.provider}."
+        f"No verifier was specified, so the credentials for {found.provider} in the environment "
+        f"select a judge: the model {model} ({_location(found, model, environ)}). You will pay it "
+        "to read each task's inputs, and each step's output and tool calls. To turn it off, set "
+        f"{PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To keep it and hide this warning, "
+        f"set {PROVIDER_VARIABLE}={found.provider}."
     )
 
 
@@ -201,21 +246,10 @@ def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
     host = urlsplit(provider.url_in(environ) or "").netloc.rpartition("@")[2] or provider.host
     region = "region chosen by the provider"
     if found.provider == "bedrock":
-        region = f"region {found.region or _configured_aws_region()}"
+        region = f"region {found.region or aws_region(environ)}"
         if model.startswith("global."):
             region += ", from which this model's requests may be routed to any AWS region"
     return f"host {host}, {region}" if host else region
-
-
-def _configured_aws_region() -> str:
-    """Return the AWS profile's region, or us-east-1 if it has none."""
-    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
-    from botocore.session import get_session  # noqa: PLC0415
-
-    try:
-        return str(get_session().get_config_variable("region") or BEDROCK_REGION)
-    except BotoCoreError:  # the first request reports a missing profile
-        return "unknown"
 
 
 def _warn_not_installed(name: str) -> None:

@@ -28,6 +28,7 @@ from agentraft_ray._worker.compiled_pipeline import (
     compile_pipeline,
 )
 from agentraft_ray._worker.local_breakers import LocalBreakers
+from agentraft_ray._worker.named_models import find_step_with_model
 from agentraft_ray._worker.step_runner import StepRunner
 from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
@@ -156,7 +157,8 @@ def wrap(
         pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
         verifier: The verifier for the outputs of all steps, or its import path. It may be a
             function or a list, and applies in addition to each step's own verifier. The default
-            applies rules, and then the model that the environment configures, if any.
+            applies rules, and then the judge that the environment selects, if any. Credentials
+            alone select a judge only if no step names a model.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
             configured store, and to "memory" if none is configured.
@@ -410,12 +412,14 @@ def warn_about_missing(verifiers: Iterable[Verifier]) -> None:
 def default_verifier(pipeline: Pipeline) -> Verifier:
     """Return the default verifier: rules, then the model that the environment configures."""
     from agentraft_ray._providers import PROVIDER_VARIABLE  # noqa: PLC0415 - slow import
-    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415
+    from agentraft_ray.verifier.llm._verifier import detect, detect_for_pipeline  # noqa: PLC0415
 
     if os.environ.get(PROVIDER_VARIABLE, "").strip():
         return TieredVerifier(l2=detect(os.environ))
     is_judged = any(map(ImplicitVerifier.judges, pipeline.block))
-    return ImplicitVerifier(l2=detect(os.environ) if is_judged else None)
+    if not is_judged:
+        return ImplicitVerifier()
+    return ImplicitVerifier(l2=detect_for_pipeline(os.environ, find_step_with_model(pipeline)))
 
 
 def _reject_cluster_settings(**given: object) -> None:

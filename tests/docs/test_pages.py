@@ -56,6 +56,7 @@ def test_pages_name_only_current_models() -> None:
     from pydantic_ai.models import known_model_names
 
     current = {name.partition(":")[2] for name in known_model_names() if name.startswith(_VENDORS)}
+    current |= {name.replace("global.", "us.") for name in current}  # the same model on Bedrock
     named = {(page_id(page), name) for page in PAGES for name in _MODEL.findall(page.read_text())}
     assert named
     assert sorted((page, name) for page, name in named if name not in current) == []

@@ -35,6 +35,7 @@ from agentraft_ray._providers import (
 )
 from agentraft_ray._providers.api_keys import ApiKey
 from agentraft_ray._providers.attachments import Content, attached_tokens, join_contents, text_in
+from agentraft_ray._providers.aws_regions import geography_of, with_geography
 from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._providers.context_window import detect_truncation
@@ -43,7 +44,7 @@ from agentraft_ray._providers.limited_calls import is_batch, model_names
 from agentraft_ray._providers.options import RequestOptions, thinking_budget, version_of
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray._providers.registry import server_address
-from agentraft_ray._providers.selection import default_model_problem, judge_model
+from agentraft_ray._providers.selection import default_model, default_model_problem, judge_model
 from agentraft_ray._providers.tiers import FLEX_TIMEOUT_S, requested_tier
 from agentraft_ray._providers.whole_reply import request_whole_reply
 from agentraft_ray._util.blocking import in_thread
@@ -146,7 +147,8 @@ class LLMVerifier(ThresholdVerifier):
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
             `detect` finds in the environment.
         model: The model's name, or ``provider:name`` as in `llm`. Defaults to the provider's entry
-            in `DEFAULT_MODELS`, which is never requested from another server.
+            in `DEFAULT_MODELS`, which is never requested from another server. On Bedrock, it is
+            the inference profile for the region's geography, such as ``eu.``.
         api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
             another server that `base_url` names. As in `llm`, it may be a function.
         region: The AWS region, for Bedrock.
@@ -246,6 +248,14 @@ class LLMVerifier(ThresholdVerifier):
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
         self._has_default_model = not model and complete_fn is None
         self.region = region
+        if self._has_default_model:
+            self.model = default_model(provider, region, os.environ)
+            if provider == "bedrock" and region and not geography_of(region):
+                raise InvalidConfig(
+                    f"model is required in the region {region}, because the default model has no "
+                    "profile that keeps requests near it. Pass model= with a model of that region, "
+                    f"or model={with_geography(self.model, 'global')!r} to allow any region."
+                )
         self._api_key = api_key
         self._temperature = temperature
         options_json = _options_json(options, f"{provider}:{self.model}", complete_fn)
@@ -272,6 +282,13 @@ class LLMVerifier(ThresholdVerifier):
             config if self._model_problem() else self._with_url_from_environment(config)
         )
         self._set_threshold(pass_threshold)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Select the default model again, because a cluster's node may be in another region."""
+        vars(self).update(state)
+        if self._has_default_model:
+            self.model = default_model(self.provider, self.region, os.environ)
+            self._initial_config = replace(self._initial_config, model=self.model)
 
     @classmethod
     def bedrock(
@@ -329,7 +346,10 @@ class LLMVerifier(ThresholdVerifier):
 
     def _get_replacement_model(self) -> str:
         if self._has_default_model and PROVIDERS[self.provider].first_default_model:
-            return self.model
+            # An error bound holds for a model wherever it is served.
+            return (
+                with_geography(self.model, "global") if self.provider == "bedrock" else self.model
+            )
         return ""
 
     @property
@@ -371,7 +391,9 @@ class LLMVerifier(ThresholdVerifier):
         return (f"the verifier {self.name} {problem}",) if problem else ()
 
     def _model_problem(self) -> str:
-        return default_model_problem(self.provider, os.environ) if self._has_default_model else ""
+        if not self._has_default_model:
+            return ""
+        return default_model_problem(self.provider, os.environ, self.region)
 
     def __repr__(self) -> str:
         return f"<LLMVerifier {self.name}>"  # must not reveal the API key
@@ -728,7 +750,12 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
             or the name of another server's model. Bedrock's credentials need not be in `environ`.
         InvalidConfig: A local model is missing or incomplete.
     """
-    found = find(environ)
+    return detect_for_pipeline(environ, "")
+
+
+def detect_for_pipeline(environ: Mapping[str, str], step_with_model: str) -> Verifier | None:
+    """Return `detect(environ)`, but ignore mere credentials if the given step names a model."""
+    found = find(environ, step_with_model)
     if found is not None and found.provider == LOCAL:
         from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only needed for a local model
 

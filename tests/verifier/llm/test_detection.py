@@ -121,7 +121,7 @@ def test_unknown_provider_raises(installed):
     [
         (
             {**AWS, "AWS_REGION": "eu-central-1"},
-            ["bedrock", "region eu-central-1", "any AWS region"],
+            ["bedrock", "region eu-central-1", "eu.anthropic.", "pay"],
         ),
         ({"ANTHROPIC_API_KEY": "k"}, ["anthropic", "api.anthropic.com"]),
         (

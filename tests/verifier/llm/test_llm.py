@@ -334,7 +334,10 @@ def test_identity_covers_settings_that_affect_verdicts():
         LLMVerifier.openai(model="m", pass_threshold=0.6),
     ]
     assert len({verifier.identity for verifier in verifiers}) == 4
-    assert LLMVerifier.bedrock(region="a").identity == LLMVerifier.bedrock(region="b").identity
+    assert (
+        LLMVerifier.bedrock(region="us-east-1").identity
+        == LLMVerifier.bedrock(region="eu-west-1").identity
+    )
 
 
 @pytest.mark.parametrize(
