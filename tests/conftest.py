@@ -220,6 +220,14 @@ def pytest_internalerror(excrepr: object) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _suspend_background_runs() -> Iterator[None]:
+    """Keep the submitted runs of an unclosed coordinator from continuing during later tests."""
+    yield
+    if handover := sys.modules.get("agentraft_ray.coordinator._handover"):
+        handover.close_all()
+
+
+@pytest.fixture(autouse=True)
 def _restore_log_level() -> Iterator[None]:
     """Keep a command or actor that a test runs in this process from affecting later tests."""
     logger = logging.getLogger("agentraft_ray")

@@ -22,6 +22,7 @@ from agentraft_ray._protocol.messages import (
     JournalRequest,
     LedgerView,
     RunStep,
+    StartEffect,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -33,13 +34,15 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
 )
 from agentraft_ray._providers.process_permits import process_permits, warn_unused
+from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.load import LoadNotice
-from agentraft_ray._worker.child_runs import ChildRuns
+from agentraft_ray._worker.child_runs import ChildRuns, family_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.local_breakers import LocalBreakers
 from agentraft_ray._worker.step_runner import Job, RunningStep, StepRunner, TaskPool
+from agentraft_ray.checkpoint._default_store import DefaultStore, StoreNotChosen
 from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -116,11 +119,25 @@ class LocalRecorder:
         self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: UsageReport
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
-        done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         run = self._run
+        if (refusal := self._find_refusal(requests)) is not None:
+            self._manager.interrupt(run, refusal)
+            return None
+        done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         event = StepCalled(self._call, 0, requests, cost, sequence, usage)
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
         return await self._manager.accounts.update(run, event, await done)
+
+    def _find_refusal(self, requests: tuple[JournalRequest, ...]) -> StoreNotChosen | None:
+        store = self._manager.store
+        run = self._run
+        if (
+            isinstance(store, DefaultStore)
+            and any(isinstance(request, StartEffect) for request in requests)
+            and not run.context.get(in_evaluation)  # An evaluation replaces effects with stubs.
+        ):
+            return store.find_refusal(run.run_id, family_of(run.state.keys_of or run.run_id))
+        return None
 
     async def read_call(self, position: int) -> CallRecorded:
         """Return the call record at a log position, or None if the attempt is over."""

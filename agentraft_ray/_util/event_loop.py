@@ -43,6 +43,11 @@ class EventLoopThread:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is on this loop's thread."""
+        return threading.current_thread() is self._thread
+
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` and return its future. Raise StoreUnavailable after `stop`."""
         if self._is_stopped:
@@ -61,7 +66,7 @@ class EventLoopThread:
             TimeoutError: The work did not finish within `timeout_s` seconds.
             InvalidConfig: The caller is on this loop's own thread, so the call would deadlock.
         """
-        if threading.current_thread() is self._thread:
+        if self.is_current:
             work.close()
             raise InvalidConfig(
                 "this call would block the event loop that runs async steps and the hooks of "

@@ -31,6 +31,7 @@ from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
+from agentraft_ray.checkpoint._default_store import StoreNotChosen
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
 from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
 from agentraft_ray.checkpoint._log.kept_children import is_kept
@@ -248,6 +249,9 @@ class ChildRuns:
 
     `wrap` creates a coordinator for a pipeline, and may block. `parent` contains those steps.
     `fork` is `fork_child`, which belongs to a higher layer.
+
+    Attributes:
+        interrupt_parent: Stops the run with this id, and raises the error in its caller.
     """
 
     def __init__(
@@ -256,6 +260,7 @@ class ChildRuns:
         self._fork = fork
         self._wrap = wrap
         self._parent = parent
+        self.interrupt_parent: Callable[[str, Exception], None] = lambda *_: None
         # Keyed by the id of the pipeline, least recently used first.
         self._coordinators: dict[int, _Wrapped] = {}
         self._running: dict[str, _Running] = {}
@@ -351,7 +356,12 @@ class ChildRuns:
         self._by_parent.setdefault(child.task.parent, set()).add(run_id)
         wrapped.use_until_done(running.work)
         with waits_for_run(), coordinator.connection.notices.listening(on_notice, run_id):
-            return await asyncio.shield(running.work)
+            try:
+                return await asyncio.shield(running.work)
+            except StoreNotChosen as error:
+                # The step must not treat this as a failure of its child, and continue without it.
+                self.interrupt_parent(child.task.parent, error)
+                raise
 
     async def release(self, parent: str | None = None) -> None:
         """Suspend the child runs of a run that has stopped, or of all runs, and wait for that.

@@ -34,8 +34,10 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.signals import exit_on_stop_signals
 from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_runner import has_outlived_its_step
+from agentraft_ray.checkpoint._default_store import DefaultStore, StoreNotChosen
 from agentraft_ray.checkpoint._log.commands import budget_spec, end_unattended
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
@@ -46,6 +48,7 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._subscriptions import follow
 from agentraft_ray.coordinator._coordinator import background_result
+from agentraft_ray.coordinator._handover import Handover
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -58,6 +61,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline._task import is_own_id
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["LocalConnection"]
@@ -74,6 +78,8 @@ class _Host:
         self.manager = manager
         self.hosted = hosted
         self.background: dict[str, _BackgroundCaller] = {}
+        # The background runs that the end of the event loop has suspended.
+        self.interrupted: dict[str, _BackgroundCaller] = {}
         self.loop = asyncio.get_running_loop()
         self._background_task: asyncio.Task[None] | None = None
         self._has_no_background = asyncio.Event()
@@ -100,9 +106,21 @@ class _Host:
 
     def forget(self, run_id: str, caller: _BackgroundCaller) -> None:
         if self.background.get(run_id) is caller:
+            if caller.is_interrupted:
+                self.interrupted[run_id] = caller
             del self.background[run_id]
         if not self.background:
             self._has_no_background.set()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the background runs are being suspended."""
+        return self._background_task is not None and self._background_task.cancelling() > 0
+
+    def interrupt(self, run_id: str, error: Exception) -> None:
+        """Stop a run if it is active, and report the error to its callers."""
+        if (run := self.manager.runs.get(run_id)) is not None:
+            self.manager.interrupt(run, error)
 
     async def _wait_for_background(self) -> None:
         try:
@@ -359,13 +377,16 @@ class _Caller:
 class _BackgroundCaller(_Caller):
     """The caller of a submitted run. It has no task until the run ends or its result is awaited."""
 
-    __slots__ = ("work",)
+    __slots__ = ("context", "hook", "is_interrupted", "work")
     allows_unloading = True
     suspends_run = False
 
     def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None) -> None:
         super().__init__(host, client, run_id, hook, _keep_following)
         self.work: asyncio.Task[RunResult] | None = None
+        self.hook = hook
+        self.context = contextvars.copy_context()
+        self.is_interrupted = False
 
     async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
         created = await super().start(submission)
@@ -414,6 +435,8 @@ class _BackgroundCaller(_Caller):
         super()._begin_waiting()
 
     async def _leave(self) -> None:
+        has_finished = isinstance(self._outcome, RunReport)
+        self.is_interrupted = not has_finished and (self.is_cancelled or self._host.is_ending)
         try:
             await super()._leave()
         finally:
@@ -421,6 +444,8 @@ class _BackgroundCaller(_Caller):
 
     def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
         super()._end(outcome, run)
+        if isinstance(outcome, StoreNotChosen):  # Nobody may ever await the handle.
+            _log.error("%s", outcome, extra={"run_id": self._run_id})
         if self._task is not None:
             self._working()
 
@@ -477,6 +502,7 @@ class LocalConnection:
         self._no_owner = ThrottledWarning()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
+        self._handover = Handover(self._close_host)
 
     async def run(
         self,
@@ -521,6 +547,7 @@ class LocalConnection:
         """Submit a run, and return whether it was created and the caller that follows it."""
         host = await self._open()
         submission = self._submission(host, run_id, task, budget, is_background=True)
+        self._handover.watch(partial(self._take_over, host))
         created = False
         caller = host.background.get(run_id)
         if caller is None or not caller.is_following:
@@ -538,11 +565,25 @@ class LocalConnection:
     async def resume_all(self, hook: EventHook | None) -> None:
         """Start scanning for runs on the running event loop, unless a scan is active there."""
         host = await self._open()
+        self._handover.watch(partial(self._take_over, host))
         if host.scanner is None or host.scanner.done():
             host.scan_hook = hook
             host.scanner = asyncio.create_task(
                 self._keep_adopting(host), name="resume_all", context=contextvars.Context()
             )
+
+    async def _take_over(self, stopped: _Host) -> None:
+        """Continue the background work of a host whose event loop has stopped."""
+        callers = stopped.interrupted | stopped.background
+        if callers or stopped.scanner is not None:
+            await self._open()
+        if stopped.background and stopped.loop.is_closed():  # Its tasks were never cancelled.
+            await self._client.store.release_lease(stopped.manager.owner.id)
+        if stopped.scanner is not None:
+            await self.resume_all(stopped.scan_hook)
+        for run_id, caller in callers.items():
+            following = self._follow(run_id, None, None, caller.hook)
+            await asyncio.create_task(following, context=caller.context)
 
     async def _keep_adopting(self, host: _Host) -> None:
         owner = host.manager.owner
@@ -604,8 +645,16 @@ class LocalConnection:
     ) -> RunRequest[LocalPipeline]:
         if reminder := host.reminders.pop(run_id, None):
             reminder.cancel()
+        store = self._client.store
+        if (
+            isinstance(store, DefaultStore)
+            and isinstance(task, Task)
+            and is_single_run(run_id)
+            and is_own_id(task, run_id)
+        ):
+            store.named_families.add(family_of(run_id))
         if in_evaluation.get() and (
-            self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore)
+            self._mirror is not None or not isinstance(store, InMemoryCheckpointStore)
         ):
             reject_in_evaluation(
                 "start a run in a durable store, which would record stubbed effects as real. A "
@@ -677,10 +726,15 @@ class LocalConnection:
             return await work
         finally:
             state.blocked -= 1
-            if not state.blocked:
-                await self.close()
+            if not state.blocked and not self._handover.has_work:
+                await self._close_host()
 
     async def close(self) -> None:
+        """Suspend the runs of the running event loop and of all loops that have ended."""
+        await self._handover.close()
+        await self._close_host()
+
+    async def _close_host(self) -> None:
         """Suspend the runs of the running event loop, and close the store if it is unused."""
         state = self._state()
         async with state.lock:
@@ -736,6 +790,7 @@ class LocalConnection:
             on_notice=self.notices.send,
         )
         host = _Host(manager, self._make_pipeline())
+        host.hosted.children.interrupt_parent = host.interrupt
         if self._notify is not None:
             from agentraft_ray.coordinator._notify.background import start_notifier  # noqa: PLC0415 - slow import
 

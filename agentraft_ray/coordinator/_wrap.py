@@ -32,6 +32,7 @@ from agentraft_ray._worker.named_models import find_step_with_model
 from agentraft_ray._worker.step_runner import StepRunner
 from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.checkpoint._default_store import DefaultStore
 from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import CheckpointStore
@@ -161,7 +162,8 @@ def wrap(
             alone select a judge only if no step names a model.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
-            configured store, and to "memory" if none is configured.
+            configured store, and otherwise to memory. A batch, or a run with your own id, starts an
+            effect only if you have chosen a store, which may be "memory".
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it. Child runs do not inherit it.
         failure_threshold: The number of consecutive rejections that opens a step's circuit breaker,
@@ -541,8 +543,8 @@ def _open_store(
 ) -> tuple[RunStore, Mirror | None]:
     from agentraft_ray._settings import create_settings, create_store, limits_of  # noqa: PLC0415 - slow import
 
-    if store is None:
-        store = deployment.store if create_settings().names_a_store else "memory"
+    if store is None and create_settings().names_a_store:
+        store = deployment.store
     if isinstance(store, str | Path) and store != "memory":
         return create_store(deployment, cipher), None
     if archive not in {None, "off"}:
@@ -567,4 +569,6 @@ def _open_store(
             f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
             "in-memory log. For a durable log, pass store='embedded' or a server's URL."
         )
-    return InMemoryCheckpointStore(limits=limits_of(deployment)), mirror
+    is_chosen = store is not None or "durability" in deployment.model_fields_set
+    store_class = InMemoryCheckpointStore if is_chosen else DefaultStore
+    return store_class(limits=limits_of(deployment)), mirror

@@ -7,6 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 
+class _RandomId(str):
+    """The default of `Task.id`, until the task has noted that nobody chose it."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True)
 class Task:
     """The goal and inputs of a run.
@@ -31,5 +37,16 @@ class Task:
 
     goal: str
     inputs: dict[str, Any] = field(default_factory=dict)
-    id: str = field(default_factory=lambda: uuid.uuid4().hex[:12])
+    id: str = field(default_factory=lambda: _RandomId(uuid.uuid4().hex[:12]))
     parent: str = field(default="", repr=False, compare=False, kw_only=True)
+
+    def __post_init__(self) -> None:
+        # The form of an id does not show its origin: an invoice number may have twelve digits too.
+        if type(self.id) is _RandomId:
+            object.__setattr__(self, "id", str(self.id))
+            object.__setattr__(self, "_random_id", self.id)
+
+
+def is_own_id(task: Task, run_id: str) -> bool:
+    """Return True if the user has chosen the id of a task's run."""
+    return run_id != getattr(task, "_random_id", None)

@@ -62,6 +62,7 @@ from agentraft_ray.checkpoint._batches.table import (
     Transaction,
     key_of,
 )
+from agentraft_ray.checkpoint._default_store import StoreNotChosen
 from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
@@ -598,7 +599,7 @@ class BatchDriver:
             if (work.entry.version, work.entry.code) != (self._version.id, self._version.code):
                 await self._note_version(work)
             await self._execute(work)
-        except _OUTAGES:
+        except (*_OUTAGES, StoreNotChosen):
             raise
         except AgentRaftError as error:
             if isinstance(error, ArchiveFileMissing):

@@ -1,0 +1,104 @@
+"""The continuation of background runs after their event loop has ended.
+
+Background runs start on their caller's loop, because steps may use clients that are bound to it.
+Flask, and Django under WSGI, end that loop with each request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from agentraft_ray._engine.connection import SUSPEND_S
+from agentraft_ray._util.event_loop import run_sync_loop
+from agentraft_ray._util.retries import retry
+from agentraft_ray.errors import StoreError
+
+__all__ = ["Handover", "close_all"]
+
+_POLL_S = 0.25
+# A script whose only loop has ended exits within this many polls, and must not start work again.
+_STOPPED_POLLS = 3
+_RETRY_S = 2.0
+
+Action = Callable[[], Coroutine[Any, Any, None]]
+
+_active: set[Handover] = set()
+os.register_at_fork(after_in_child=_active.clear)
+
+
+class Handover:
+    """A watcher of the event loops on which one coordinator has background work.
+
+    When such a loop stops, its work continues on the loop of `run_sync`, which never ends.
+
+    Args:
+        suspend: Suspends the coordinator's runs on the running loop.
+
+    Attributes:
+        has_work: Whether work has moved to the loop of `run_sync`.
+    """
+
+    def __init__(self, suspend: Action) -> None:
+        self._suspend = suspend
+        self.has_work = False
+        self._watches: dict[asyncio.AbstractEventLoop, concurrent.futures.Future[None]] = {}
+
+    def watch(self, take_over: Action) -> None:
+        """Call `take_over` on the loop of `run_sync` once the running loop has stopped."""
+        loop = asyncio.get_running_loop()
+        if loop in self._watches or run_sync_loop().is_current:
+            return
+        if not _active:
+            # The last handler runs first, so the runs are suspended before their store stops.
+            atexit.unregister(close_all)
+            atexit.register(close_all)
+        _active.add(self)
+        is_main = threading.current_thread() is threading.main_thread()
+        watch = self._watches[loop] = run_sync_loop().start(self._watch(loop, take_over, is_main))
+        watch.add_done_callback(lambda _: self._forget(loop))
+
+    async def _watch(
+        self, loop: asyncio.AbstractEventLoop, take_over: Action, is_main: bool
+    ) -> None:
+        stopped_polls = 0
+        while stopped_polls < _STOPPED_POLLS:
+            await asyncio.sleep(_POLL_S)
+            stopped_polls = 0 if loop.is_running() else stopped_polls + 1
+        if is_main and not threading.main_thread().is_alive():  # The program is exiting.
+            return
+        self.has_work = True
+        await retry(take_over, retry_on=StoreError, delays_s=[_RETRY_S])
+
+    def _forget(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._watches.pop(loop, None)
+        if not self._watches and not self.has_work:
+            _active.discard(self)
+
+    async def close(self) -> None:
+        """Suspend the work that has moved, and stop watching this loop and all stopped loops."""
+        running = asyncio.get_running_loop()
+        for loop, watch in list(self._watches.items()):
+            if loop is running or not loop.is_running():
+                watch.cancel()
+        if self.has_work:
+            self.has_work = False
+            await run_sync_loop().wait(self._suspend())
+        if not self._watches:
+            _active.discard(self)
+
+
+def close_all() -> None:
+    """Suspend the work that has moved in any coordinator, so that its effects in flight finish."""
+
+    async def close() -> None:
+        closing = [asyncio.create_task(handover.close()) for handover in list(_active)]
+        await asyncio.wait(closing, timeout=SUSPEND_S)
+
+    if _active:
+        run_sync_loop().run(close())
