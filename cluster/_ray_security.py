@@ -13,7 +13,7 @@ from pathlib import Path
 
 from agentraft_ray._util.private_files import private_folder
 
-__all__ = ["ensure_private_token", "warn_if_unprotected"]
+__all__ = ["ensure_private_token", "make_session_private", "warn_if_unprotected"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -38,6 +38,15 @@ def ensure_private_token() -> None:
             path.chmod(0o600)
         except OSError as error:
             _log.warning("Other users may be able to read Ray's token in %s: %s", path, error)
+
+
+def make_session_private(session: Path) -> None:
+    """Hide the files of a local Ray from other users. Its logs quote the errors of steps.
+
+    Ray makes these directories accessible to everyone, whatever the umask is.
+    """
+    for directory in (session, session / "logs"):
+        directory.chmod(0o700)
 
 
 @functools.cache

@@ -9,6 +9,7 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import ray
 from ray._private import ray_constants, services
@@ -21,7 +22,11 @@ from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.identity import digest
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer
-from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
+from agentraft_ray.cluster._ray_security import (
+    ensure_private_token,
+    make_session_private,
+    warn_if_unprotected,
+)
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -85,6 +90,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
             namespace=names.NAMESPACE,
             _node_ip_address="127.0.0.1",
         )
+    make_session_private(Path(global_worker.node.get_session_dir_path()))
     return True
 
 

@@ -39,7 +39,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
-from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import listed_runs
 from agentraft_ray.cluster._pipeline_references import build_budget, load_pipeline
@@ -300,7 +300,7 @@ def _check_reports(paths: Sequence[Path]) -> None:
             require_extra("An HTML report", "report")
         elif path.suffix.lower() == ".parquet":
             require_extra("A table of trials", "batch")
-        warn_if_temporary(path)
+        require_permanent("--report", path)
         try:
             with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
                 pass

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 import tomllib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agentraft_ray._util.script_location import script_directory, working_directory
 from agentraft_ray.errors import InvalidConfig
 
 CONFIG_FILE = "agentraft.toml"
@@ -73,6 +73,13 @@ def project_directory() -> Path:
     return files[0].parent if files else Path.cwd()
 
 
+def find_project(start: Path) -> Path | None:
+    """Return the directory of the settings file at or above `start`, or else of any such file."""
+    files = [] if os.environ.get("AGENTRAFT_CONFIG") else _find_nearest_files(start)
+    files = files or _settings_files()
+    return files[0].parent if files else None
+
+
 def _settings_files() -> list[Path]:
     """Return the settings files of the project, highest precedence first.
 
@@ -85,24 +92,18 @@ def _settings_files() -> list[Path]:
                 f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
             )
         return [file, *(other for other in _find_files(file.parent) if other.name != CONFIG_FILE)]
-    for start in _search_starts():
-        for directory in (start, *start.parents):
-            if files := _find_files(directory):
-                _check_owners(files, start)
-                return files
+    for start in filter(None, [working_directory(), script_directory()]):
+        if files := _find_nearest_files(start):
+            return files
     return []
 
 
-def _search_starts() -> list[Path]:
-    main = sys.modules.get("__main__")
-    script = getattr(main, "__file__", None) or ""
-    # The location of a tool, such as pytest or our own command, says nothing about the project.
-    is_tool = "-packages" in script or getattr(main, "__package__", None) == "agentraft_ray"
-    starts = [Path(script).resolve().parent] if script.endswith(".py") and not is_tool else []
-    try:
-        return [Path.cwd(), *starts]
-    except FileNotFoundError:  # The working directory has been deleted.
-        return starts
+def _find_nearest_files(start: Path) -> list[Path]:
+    for directory in (start, *start.parents):
+        if files := _find_files(directory):
+            _check_owners(files, start)
+            return files
+    return []
 
 
 def _find_files(directory: Path) -> list[Path]:

@@ -11,7 +11,7 @@ from typing import Self
 import msgspec
 
 from agentraft_ray._util.intervals import Proportion
-from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult, score_of
@@ -77,7 +77,7 @@ class ErrorBound:
 
     def save(self, path: os.PathLike[str] | str) -> None:
         """Write the bound to a JSON file, atomically. The file contains no outputs."""
-        warn_if_temporary(path)
+        require_permanent("The bound's file", path)
         target = Path(path).resolve()
         partial = target.with_name(f"{target.name}.partial")
         contents = {"format": FORMAT, "version": self.version, **msgspec.to_builtins(self)}

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from agentraft_ray import Step, wrap
-from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import InvalidConfig
@@ -54,15 +54,19 @@ def test_stderr_without_isatty_is_supported(monkeypatch: pytest.MonkeyPatch, is_
     assert ("2/2 rows" in "".join(written)) == is_job
 
 
-def test_export_into_the_copy_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    run_batch("out.csv")
-    assert caplog.text.count("out.csv is in Ray's temporary copy") == 1
+def test_export_into_the_copy_is_rejected_before_any_row_runs() -> None:
+    ran: list[object] = []
+    with wrap(Step("note", ran.append), store="memory") as coordinator:
+        batch = coordinator.batch([{"id": 1}], name="june", goal="Note")
+        with pytest.raises(InvalidConfig, match="must be outside the job's working directory"):
+            batch.run(output="out.csv")
+    assert ran == []
 
 
-def test_other_destinations_do_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+def test_other_destinations_are_accepted(tmp_path: Path) -> None:
     run_batch("~/out.csv")
-    warn_if_temporary("s3://bucket/out.csv")
-    assert "temporary copy" not in caplog.text
+    require_permanent("The output", "s3://bucket/out.csv")
+    assert (tmp_path / "out.csv").exists()
 
 
 def test_archive_in_the_copy_is_rejected() -> None:

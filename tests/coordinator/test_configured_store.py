@@ -177,6 +177,58 @@ def test_coordinator_created_during_an_evaluation_keeps_the_configured_store() -
     assert isinstance(store, RedisCheckpointStore)
 
 
+def start_script(project: Path, place: Path, store: str = '"embedded"') -> str:
+    """Start a script of the project that has no settings file, and return what it prints."""
+    script = project / "jobs" / "pay.py"
+    script.write_text("from pathlib import Path" + SCRIPT.replace("]))", f"]), store={store})"))
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "HOME": str(project.parent)}
+    done = subprocess.run(
+        [sys.executable, script],
+        cwd=place,
+        env=environment,
+        text=True,
+        capture_output=True,
+        check=False,
+    )
+    return done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.parametrize(
+    ("places", "store"), [(["jobs", "..", "."], "jobs"), (["..", "."], "jobs"), ([".", ".."], ".")]
+)
+def test_script_without_settings_finds_its_store_from_anywhere(
+    project: Path, places: list[str], store: str
+) -> None:
+    printed = [start_script(project, project / place) for place in places]
+    assert printed == ["paid\n", *[""] * len(places[1:])]
+    assert list(project.parent.rglob(".agentraft")) == [project / store / ".agentraft"]
+
+
+@pytest.mark.slow
+@pytest.mark.server
+def test_script_finds_its_relative_store_from_elsewhere(project: Path) -> None:
+    printed = [start_script(project, it, 'Path("data")') for it in (project / "jobs", project)]
+    assert printed == ["paid\n", ""]
+
+
+@pytest.mark.slow
+def test_store_in_the_working_directory_is_not_passed_over(project: Path) -> None:
+    data = project.parent / ".agentraft"
+    (data / "appendonlydir").mkdir(parents=True)
+    printed = start_script(project, project.parent)
+    assert (f"set AGENTRAFT_HOME={data}" in printed, "paid\n" in printed) == (True, False)
+
+
+def test_command_in_a_subfolder_uses_the_store_above_it(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / ".agentraft" / "appendonlydir").mkdir(parents=True)
+    monkeypatch.chdir(project / "jobs")
+    assert EmbeddedServer().directory == project / ".agentraft"
+
+
 @pytest.mark.parametrize("moved_by", ["a parent's file", "AGENTRAFT_CONFIG"])
 def test_new_settings_file_does_not_abandon_a_store(
     project: Path, monkeypatch: pytest.MonkeyPatch, moved_by: str
@@ -187,7 +239,7 @@ def test_new_settings_file_does_not_abandon_a_store(
     if moved_by == "AGENTRAFT_CONFIG":
         monkeypatch.setenv("AGENTRAFT_CONFIG", str(project / "agentraft.toml"))
     monkeypatch.chdir(data.parent)
-    with pytest.raises(InvalidConfig, match="Set directory"):
+    with pytest.raises(InvalidConfig, match=f"set AGENTRAFT_HOME={data}"):
         store_of_wrap(store="embedded")
     monkeypatch.setenv("AGENTRAFT_HOME", str(data))
     assert store_of_wrap(store="embedded").directory == data

@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any, Self
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
-from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._columns.column_types import cell_at
 from agentraft_ray.batch._columns.schema import concat_tables
@@ -117,7 +117,7 @@ def check_destination(destination: str | os.PathLike[str], inputs: Iterable[str]
         require_extra("Exporting a batch to Parquet or S3", "batch")
     if is_workbook(destination):
         require_extra("Exporting a batch to Excel", "excel")
-    warn_if_temporary(open_location(destination).url)
+    require_permanent("The output", open_location(destination).url)
 
 
 def split_destination(destination: str | os.PathLike[str]) -> tuple[Location, str]:

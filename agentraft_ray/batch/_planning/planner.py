@@ -24,6 +24,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._jobs.steps import describe_jobs
+from agentraft_ray.batch._planning.changed_ids import has_changed_ids
 from agentraft_ray.batch._planning.forecast import CostForecast, Forecaster
 from agentraft_ray.batch._planning.mass_changes import ChangeCounter, sample_evenly
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk, reject
@@ -171,6 +172,7 @@ class Planner:
         self._removed_columns: set[str] = set()
         self._dropped_columns: set[str] = set()
         self._edited_pages: set[int] = set()
+        self._lost_with_effects: list[int] = []
         self._blank_run = ""
         self._unread = UnreadableRows(table, head.size)
         self.sample_end = ""  # See `Head`. It is known after `plan`.
@@ -352,6 +354,7 @@ class Planner:
                     await self._count_queued_rows()
                     advance(len(entries))
         await self._classify_unread()
+        self._risks["changed_ids"] = await self._has_changed_ids()
         stops = await self._find_change_stops() | self._find_rejection_reasons()
         # A sample is the time to learn that the other rows will not fit.
         store = await self._store_forecast(self._file.measure_unstarted("task_size"))
@@ -465,6 +468,22 @@ class Planner:
             return {}
         return await self._changes.find_plan_stops(
             self._risks["added"], self._starting(), is_partial=self._allows("partial_input")
+        )
+
+    async def _has_changed_ids(self) -> bool:
+        """Return True if a new row resembles a lost row with effects, however few there are."""
+        column = self._request.settings.id_column
+        is_open = self._risks["added"] and self._lost_with_effects
+        if column is None or not is_open or self._allows("repeated_effects"):
+            return False
+        return await has_changed_ids(
+            self._logs,
+            self._table,
+            self._lost_with_effects,
+            self._starting(),
+            column,
+            # The increments of a partial input often have equal rows, such as monthly fees.
+            compares_content=not self._allows("partial_input"),
         )
 
     async def _find_renames(self) -> None:
@@ -674,7 +693,9 @@ class Planner:
         if self._has_input and row is None:
             risks["lost"] += 1
             # The effects of a running row are not all known yet.
-            risks["lost_effects"] += old.has_effects or old.status == "running"
+            if old.has_effects or old.status == "running":
+                risks["lost_effects"] += 1
+                self._lost_with_effects.append(old.position)
         elif self._has_reference and will_run:
             risks["edited"] += self._differs_from_reference(old, row) or bool(self._unreadable)
 
@@ -694,7 +715,8 @@ class Planner:
         suspects = min(self._risks["added"], self._risks["lost_effects"])
         if self._head.settings.id_column is None:
             return suspects > 0
-        return suspects > _ORDINARY_NEW_IDS and not self._allows("partial_input")
+        is_unusual = suspects > _ORDINARY_NEW_IDS and not self._allows("partial_input")
+        return is_unusual or bool(self._risks["changed_ids"])
 
     def _find_rejection_reasons(self) -> dict[Risk, str]:
         head = self._head

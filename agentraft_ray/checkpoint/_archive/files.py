@@ -50,6 +50,7 @@ __all__ = [
     "expiry_of",
     "new_name",
     "open_dataset",
+    "time_of",
 ]
 
 T = TypeVar("T")
@@ -136,6 +137,11 @@ def new_name(finished_us: int, expires_s: int) -> str:
     """Return a unique file name from the first run's finish time and the file's expiry time."""
     finished = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(finished_us // 1_000_000))
     return f"{finished}-{expires_s}-{secrets.token_hex(4)}-v{FORMAT}"
+
+
+def time_of(name: str) -> str:
+    """Return the time at which a file's first run finished, as text that sorts by time."""
+    return name.partition("-")[0]
 
 
 def expiry_of(name: str) -> int:

@@ -8,7 +8,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
@@ -23,6 +23,8 @@ from agentraft_ray.checkpoint._archive.files import (
     IndexRow,
     PageContent,
     PageRow,
+    expiry_of,
+    time_of,
 )
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
 from agentraft_ray.checkpoint._pages import PAGE_ROWS, PageId
@@ -350,10 +352,10 @@ class ArchivedRuns:
     def _read_page_rows(self, name: str) -> dict[int, PageRow]:
         return self._read(name, lambda files: files.rows(name))[1]
 
-    def empty_page(self, name: str, entry: FileEntry) -> bool:
+    def empty_page(self, name: str, entry: FileEntry, *, is_copy: bool) -> bool:
         """Remove all logs and entries from a page's file, or return False as `delete` does."""
         is_emptied = False
-        for files in self._owned_files(entry):
+        for files in self._owned_files(entry, is_copy=is_copy):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 files.erase_entries(name, None)
                 if run_ids := {row.run_id for row in files.index(name).rows if row.record_count}:
@@ -366,20 +368,44 @@ class ArchivedRuns:
         """The files in the embedded store's data directory and in the configured archive."""
         return list(filter(None, [self.own_files, self._default_files]))
 
+    async def is_copy(self) -> bool:
+        """Return True if another store has continued the configured archive.
+
+        A backup that is restored at the same address looks like the writer of its files. Only the
+        files that it does not know reveal it, so it owns no file until it has adopted the archive.
+        """
+        files = self.own_files
+        default = self._default_files
+        if files is None or (default is not None and files.location.url == default.location.url):
+            return False
+        # A file is registered before it is written, so the catalog is read after the listing.
+        names = await self.run(files.names)
+        survey = await self.catalog.survey()
+        known = {file.name for file in survey.files}
+        # The files of an earlier store at this location say nothing about this store.
+        first = min(map(time_of, known), default="")
+        for name in names - known:
+            is_later = time_of(name) >= first and expiry_of(name) > survey.now_s
+            # This store may have deleted the file since the listing.
+            if is_later and await self.run(self.has_file, name):
+                return True
+        return False
+
     def owns(self, entry: FileEntry) -> bool:
-        """Return True if this store may change a file in this object's own location."""
-        urls = {files.location.url for files in self._owned_files(entry)}
+        """Return True if this store's address has written a file in this object's own location."""
+        urls = {files.location.url for files in self._owned_files(entry, is_copy=False)}
         return self.own_files is not None and self.own_files.location.url in urls
 
-    def _owned_files(self, entry: FileEntry | None) -> list[ArchiveFiles]:
-        is_writer = entry is not None and entry.store == self._calls.shown_url
+    def _owned_files(self, entry: FileEntry | None, *, is_copy: bool) -> list[ArchiveFiles]:
+        is_writer = entry is not None and entry.store == self._calls.shown_url and not is_copy
         return list(filter(None, [self._default_files, self.own_files if is_writer else None]))
 
     async def all_files(self) -> list[tuple[ArchiveFiles, str, bool]]:
         """Return the location and name of every known file, and whether this store owns it."""
         entries = {file.name: file.entry for file in (await self.catalog.survey()).files}
+        list_owned = partial(self._owned_files, is_copy=await self.is_copy())
         found = {
-            (files.location.url, name): (files, name, files in self._owned_files(entries.get(name)))
+            (files.location.url, name): (files, name, files in list_owned(entries.get(name)))
             for files in self.configured_files
             for name in await self.run(files.names)
         }
@@ -388,15 +414,15 @@ class ArchivedRuns:
                 found.setdefault((entry.url, name), (self.files_at(entry.url), name, False))
         return list(found.values())
 
-    def delete(self, name: str, entry: FileEntry) -> bool:
+    def delete(self, name: str, entry: FileEntry, *, is_copy: bool) -> bool:
         """Delete a file if it belongs to this store, and return False if it remains.
 
         The catalog of a restored backup lists the files of the original store. A file is therefore
         deleted only from an embedded store's data directory, or from the configured archive if it
-        was written or adopted through this store's address.
+        was written or adopted through this store's address. See also `is_copy`.
         """
         is_deleted = False
-        for files in self._owned_files(entry):
+        for files in self._owned_files(entry, is_copy=is_copy):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 is_deleted = is_deleted or files.location.url == entry.url or files.exists(name)
                 files.delete(name)

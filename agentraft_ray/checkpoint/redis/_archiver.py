@@ -452,7 +452,7 @@ class Archiver:
                 # Delete a file of the default archive here, because that archive may no longer be
                 # in use.
                 if file.entry is not None and not file.entry.is_named:
-                    await self._archived.run(self._archived.delete, file.name, file.entry)
+                    await self._delete(file.name, file.entry, is_copy=False)
                 await self._catalog.forget(file)
         await runtime_threads.run(self.files.delete_expired, survey.now_s)
         await self.discard_unswitched()
@@ -494,9 +494,14 @@ class Archiver:
         """
         assert file.entry is not None
         if await self._catalog.revoke(file.name, file.entry):
-            is_deleted = await self._archived.run(self._archived.delete, file.name, file.entry)
+            is_deleted = await self._delete(
+                file.name, file.entry, is_copy=await self._archived.is_copy()
+            )
             if is_deleted and is_final:
                 await self._catalog.forget(file)
+
+    async def _delete(self, name: str, entry: FileEntry, *, is_copy: bool) -> bool:
+        return await self._archived.run(self._archived.delete, name, entry, is_copy=is_copy)
 
     async def delete_withdrawn(self) -> None:
         """Delete the files that neither the store nor its recent backups use.
@@ -511,6 +516,7 @@ class Archiver:
         ]
         batches = {entry.batch for _, entry in unused if entry.page}
         series = {batch: await self._sealed.read_series(batch) for batch in batches}
+        is_copy = None  # Listing the archive is slow, and mostly nothing is due.
         for file, entry in unused:
             if self._foreign.get(file.name) == entry:
                 continue
@@ -518,15 +524,18 @@ class Archiver:
                 continue
             if await self.is_referenced(file):
                 continue
-            if await self._archived.run(self._archived.delete, file.name, entry):
+            if is_copy is None:
+                is_copy = await self._archived.is_copy()
+            if await self._delete(file.name, entry, is_copy=is_copy):
                 await self._catalog.forget(file)
             else:
-                self._foreign[file.name] = entry
+                if not is_copy:  # An adoption changes no entry of a copy at the same address.
+                    self._foreign[file.name] = entry
                 self._not_deleted.log(
                     "Unused files remain in %s, because they may belong to another store. "
                     "`agentraft prune --to-archive` deletes them with the store and archive "
-                    "settings that wrote them. If the store or the archive has moved, and no "
-                    "other store uses the archive, run `agentraft prune --adopt-archive`.",
+                    "settings that wrote them. If the store was restored or either has moved, and "
+                    "no other store uses the archive, run `agentraft prune --adopt-archive`.",
                     entry.url,
                 )
 

@@ -406,7 +406,9 @@ class PageWriter:
         if not await self._expire(page, file, replace(file.entry, outcomes={})):
             return False
         await self._archiver.delete_withdrawn()  # The superseded files have the same logs.
-        return await self._archived.run(self._archived.empty_page, file.name, file.entry)
+        archived = self._archived
+        is_copy = await archived.is_copy()
+        return await archived.run(archived.empty_page, file.name, file.entry, is_copy=is_copy)
 
     async def delete(self, page: PageId) -> bool:
         """See `PageStore`."""

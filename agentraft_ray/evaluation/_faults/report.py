@@ -12,7 +12,7 @@ import msgspec
 
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
-from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray.batch._columns.schema import concat_tables, data_frame
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
@@ -165,7 +165,7 @@ class EvaluationReport:
                 "the name of a report must end in .json, .html or .parquet, got "
                 f"{os.fspath(path)!r}."
             )
-        warn_if_temporary(path)
+        require_permanent("The report", path)
         if suffix == ".parquet":
             write_parquet(self.evaluation.trials, Path(path))
             return

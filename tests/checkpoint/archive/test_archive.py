@@ -600,6 +600,34 @@ async def test_restored_copy_with_the_same_archive_deletes_nothing(tmp_path: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("command", ["prune", "erase"])
+async def test_copy_at_the_same_address_destroys_nothing_until_it_adopts(
+    tmp_path: Path, command: str
+) -> None:
+    store, backup, archive = tmp_path / "store", tmp_path / "backup", tmp_path / "archive"
+    for name in ("good", "good2"):
+        async with wrap(PIPELINE, store=store, archive=archive) as runner:
+            await runner.run(task("good"), run_id=name)
+            await runner.client.archive()
+        if not backup.exists():
+            shutil.copytree(store, backup, ignore=shutil.ignore_patterns("*.sock"))
+    shutil.rmtree(store)
+    backup.rename(store)
+
+    def read_files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in archive.rglob("*.parquet")}
+
+    before = read_files()
+    async with wrap(PIPELINE, store=store, archive=archive) as runner:
+        client = runner.client
+        for is_adopted in (False, True):
+            await (client.prune() if command == "prune" else client.erase("good"))
+            await client.archive()
+            assert (read_files() != before) == is_adopted
+            await client.adopt_archive()
+
+
+@pytest.mark.slow
 async def test_expiry_keeps_copies_in_other_folders(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:

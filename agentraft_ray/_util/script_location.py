@@ -1,0 +1,33 @@
+"""The location of the user's script. The package imports this module to note where it started."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+__all__ = ["has_changed_directory", "script_directory", "working_directory"]
+
+
+def working_directory() -> Path | None:
+    """Return the working directory, or None if it has been deleted."""
+    try:
+        return Path.cwd()
+    except FileNotFoundError:
+        return None
+
+
+_FIRST_DIRECTORY = working_directory()
+
+
+def has_changed_directory() -> bool:
+    """Return True if the program has chosen its working directory, instead of its launcher."""
+    return working_directory() != _FIRST_DIRECTORY
+
+
+def script_directory() -> Path | None:
+    """Return the directory of the main script, or None if the program is a tool or has no file."""
+    main = sys.modules.get("__main__")
+    script = getattr(main, "__file__", None) or ""
+    # The location of a tool, such as pytest or our own command, says nothing about the project.
+    is_tool = "-packages" in script or getattr(main, "__package__", None) == "agentraft_ray"
+    return Path(script).resolve().parent if script.endswith(".py") and not is_tool else None
