@@ -31,6 +31,7 @@ from agentraft_ray._protocol.messages import (
     CallEvent,
     CancelAttempt,
     ComputeKeys,
+    CountEffect,
     CountFields,
     EffectStatus,
     ExternalCommand,
@@ -64,7 +65,7 @@ from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._result import Commits
 from agentraft_ray._serving.settings import is_not_ready
 from agentraft_ray._util.load import LoadNotice, is_near_timeout
-from agentraft_ray._util.outages import OVERLOADS
+from agentraft_ray._util.outages import OVERLOADS, SCOPE
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import command_event
@@ -217,6 +218,8 @@ class ActiveRun:
         """Return an effect's status according to the log, or None if the attempt is over."""
         if self.is_gone:
             return None
+        if request.service and not self.hosted.effect_health.is_failing(request.service):
+            request = FindEffect(request.id, request.guarded_path)
         return self.machine.find_effect(call, request, self.acknowledged.index)
 
     def on_call_acknowledged(self, answer: CallAcknowledged) -> None:
@@ -777,8 +780,8 @@ class Scheduler(Generic[R]):
                 self._acquire(run, command, now)  # type: ignore[arg-type]
             elif kind is Verify:
                 self._verify(run, command)  # type: ignore[arg-type]
-            elif kind is OpenBreaker:
-                breakers.open_for(command.scope, command.for_s)  # type: ignore[union-attr]
+            elif kind in (OpenBreaker, CountEffect):
+                _open_breaker(run.hosted, command, now)  # type: ignore[arg-type]
             elif kind is Announce:
                 self.host.on_event(run, command)  # type: ignore[arg-type]
             elif kind is CallAcknowledged:
@@ -887,3 +890,11 @@ def _record_verdict(run: ActiveRun, step: int, event: VerdictReturned) -> Verdic
         failure = msgspec.structs.replace(result.failure, has_answered=True)
         return msgspec.structs.replace(event, result=replace(result, failure=failure))
     return event
+
+
+def _open_breaker(hosted: HostedPipeline, command: OpenBreaker | CountEffect, now: float) -> None:
+    """Open a breaker on request, or once an effect has had too many unknown outcomes."""
+    if isinstance(command, OpenBreaker):
+        hosted.breakers.open_for(command.scope, command.for_s)
+    elif pause_s := hosted.effect_health.count(command.service, now, is_unknown=command.is_unknown):
+        hosted.breakers.open_for(SCOPE + command.service, pause_s)

@@ -122,6 +122,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     outage: Outage | None = None  # the unavailable service that the attempt waits for
     outage_since: float = 0.0
     probe: object = None  # the permit to probe that service on behalf of all waiting runs
+    probed_effect: str = ""  # the `CallEvent.service` of the paused effect that `probe` is for
     is_probe: bool = False  # whether the attempt is the probe of a half-open breaker
     # Set after waiting for a verifier, so that retrying it does not resume a waiting run.
     parked: bool = False

@@ -232,6 +232,8 @@ def probe_service(run: Run, attempt: Attempt) -> None:
 def on_probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
     attempt.probe = event.permit
+    if attempt.outage is not None and attempt.outage.is_paused_effect:
+        attempt.probed_effect = attempt.outage.endpoint
     request_permit(run, attempt)
 
 
@@ -628,7 +630,13 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
         else:
             run.record_late_costs(given_up=execution)
     outage.note(run, attempt, event)
-    if not attempt.spec.votes:
+    if event.outage is not None and event.outage.is_paused_effect:
+        # The step has not tried the effect, so it must not extend the pause.
+        attempt.outage_since = attempt.outage_since or run.now
+        run.release(attempt, "released")
+        run.release_probe(attempt, "released")
+        probe_service(run, attempt)
+    elif not attempt.spec.votes:
         outage.wait(run, attempt)
     else:
         _count_votes(run, attempt)  # The remaining samples may still decide the vote.

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.effect_questions import differing
+from agentraft_ray._protocol.effect_questions import OUTCOMES, differing
 from agentraft_ray._protocol.records import (
     EffectAnswer,
     HumanDecision,
@@ -107,7 +107,9 @@ def _changes(effect: ListedEffect, call: ListedCall | None) -> tuple[str, ...]:
 
 
 def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[EffectAnswer]:
-    """Return the lasting part of the answer to a question that lists effects."""
+    """Return the lasting part of the answer to a question about effects."""
+    if question.unknown_effect is not None and question.execution:
+        return [EffectAnswer(OUTCOMES[answer], question.unknown_effect, content=question.execution)]
     effects = select_effects(question.effects, names)
     call = question.call
     if answer == "undone":

@@ -1,4 +1,4 @@
-"""The questions that list effects: before a rollback, and about an earlier effect.
+"""The questions about effects: before a rollback, about an earlier effect, and about an outcome.
 
 The first line of a question stands alone. The other lines describe the listed calls and the
 answers, for readers who see only text.
@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agentraft_ray._protocol.records import (
+    CallRecorded,
     EffectRef,
     ListedCall,
     ListedEffect,
+    OutcomeAnswer,
     Question,
     WaitCause,
     abbreviate,
@@ -20,6 +22,7 @@ from agentraft_ray._util.identity import digest_of_parts
 
 __all__ = [
     "MAX_LISTED_EFFECTS",
+    "OUTCOMES",
     "describe_call",
     "differing",
     "earlier_effect_question",
@@ -31,7 +34,14 @@ __all__ = [
 ]
 
 MAX_LISTED_EFFECTS = 200
+OUTCOMES: dict[str, OutcomeAnswer] = {"yes": "happened", "no": "absent", "error": "failed"}
+"""The answers to the question whether an effect has happened."""
+
 _MAX_CALL_CHARS = 300
+_FEWER_QUESTIONS = (
+    "For developers: an effect asks less often with keyed=True (the service accepts an idempotency "
+    "key) or atomic=True (the function only sends HTTP requests)."
+)
 
 
 def differing(first: ListedCall, second: ListedCall) -> list[str]:
@@ -56,10 +66,19 @@ def describe_call(call: ListedCall) -> str:
 
 
 def meanings(options: Sequence[str], count: int) -> dict[str, str]:
-    """Return the meaning of each answer to a question that lists `count` effects."""
+    """Return the meaning of each answer to a question that lists `count` effects.
+
+    The question about an unknown outcome lists none.
+    """
     effects = "the earlier action" if count == 1 else "the earlier actions"
     chosen = "the earlier action" if count == 1 else "the selected actions"
-    if "yes" in options:
+    if not count:
+        known = {
+            "yes": "It has happened. Do not do it again, and go on.",
+            "no": "It has not happened. Try it again.",
+            "error": "It has not happened. Do not try it again, and go on as after a refusal.",
+        }
+    elif "yes" in options:
         known = {
             "yes": f"Go back, and keep {effects}.",
             "undone": f"Go back. I have reversed {chosen}.",
@@ -136,17 +155,26 @@ def earlier_effect_question(
     )
 
 
-def unknown_effect_question(name: str, error: str, foreign: EffectRef | None) -> Question:
-    """Return the question whether an effect without a recorded result has happened.
-
-    `foreign` is the effect if another lineage has started it.
-    """
-    reason = f" ({error})" if error else ""
+def unknown_effect_question(
+    record: CallRecorded, ref: EffectRef, call: ListedCall, reason: str
+) -> Question:
+    """Return the question whether the execution of an effect in `record` has happened."""
+    because = f" ({' '.join(reason.split())})" if reason else ""
+    summary = f"The effect {record.name!r} started, but has no recorded result{because}."
+    lines = [
+        f"{summary} Has it happened?",
+        f"Call: {describe_call(call)}",
+        *(f"{option}: {text}" for option, text in meanings(list(OUTCOMES), 0).items()),
+        _FEWER_QUESTIONS,
+    ]
+    cause = record.error.fields.get("cause", "an error") if record.error else "an interruption"
     return Question(
-        f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?",
-        ("yes", "no"),
+        "\n".join(lines),
+        tuple(OUTCOMES),
         cause="unknown_effect",
-        unknown_effect=foreign,
+        unknown_effect=ref,
+        execution=record.execution,
+        culprit=f"unknown outcome after {cause}",
     )
 
 

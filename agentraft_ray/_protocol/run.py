@@ -310,6 +310,9 @@ class Run:
 
     def release_probe(self, attempt: Attempt, outcome: str) -> None:
         """Release the attempt's permit to probe an unavailable service, if it has one."""
+        if attempt.probed_effect and outcome == "success":
+            return  # The success of another call says nothing about the paused effect.
+        attempt.probed_effect = ""
         if attempt.probe is not None:
             self._commands.append(ReleasePermit(attempt.probe, outcome))
             attempt.probe = None

@@ -34,6 +34,7 @@ from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
     "CREDENTIAL_FAULTS",
+    "EFFECT",
     "FINAL_FAULTS",
     "OVERLOADS",
     "SCOPE",
@@ -53,7 +54,8 @@ __all__ = [
 
 SCOPE = "outage:"
 """The prefix of breaker scopes that let one run probe a service for all waiting runs."""
-
+EFFECT = "effect "
+"""The prefix of the `Outage.endpoint` of an effect that is paused after unknown outcomes."""
 
 OVERLOADS = frozenset(
     {FaultKind.RATE_LIMITED, FaultKind.OVERLOADED, FaultKind.TIMEOUT, FaultKind.BUSY}
@@ -88,6 +90,11 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def needs_operator(self) -> bool:
         """Whether waiting cannot help, because the credentials or the model name are wrong."""
         return self.kind in {*CREDENTIAL_FAULTS, FaultKind.UNKNOWN_MODEL, FaultKind.BAD_REQUEST}
+
+    @property
+    def is_paused_effect(self) -> bool:
+        """Whether the step has not started an effect, because its breaker may be open."""
+        return self.endpoint.startswith(EFFECT)
 
 
 class KnownOutage(AgentRaftError):

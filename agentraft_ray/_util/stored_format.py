@@ -7,7 +7,7 @@ __all__ = ["FORMAT", "MARK", "RELEASE", "other_format"]
 FORMAT = "5"
 """The only format that this release reads. See decision 0103."""
 
-RELEASE = (0, 8)  # The first two numbers of `__version__`.
+RELEASE = (0, 9)  # The first two numbers of `__version__`.
 MARK = f"{FORMAT} {RELEASE[0]}.{RELEASE[1]}"  # A store's format, and its newest writer.
 
 

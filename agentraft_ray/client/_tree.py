@@ -210,7 +210,7 @@ class _TreeBuilder:
         self._outcomes |= {
             (answer.effect.key, answer.content): answer.kind
             for answer in state.decisions.effect_answers
-            if answer.kind in ("happened", "absent")
+            if answer.is_outcome
         }
         steps = [self._build_step(state, log) for log in self._steps[: state.plan.size]]
         return RunTree(steps, state.plan.size - len(steps), max(0, self._calls - _MAX_CALLS))
@@ -280,7 +280,7 @@ class _TreeBuilder:
             if outcome == "happened":
                 summary = ": ".join(filter(None, ["Confirmed by a human", node.summary]))
                 node = replace(node, status="succeeded", summary=summary)
-            elif outcome == "absent" and node.status == "unknown":
+            elif outcome is not None and node.status == "unknown":
                 node = replace(node, status="failed")
             yield entry.depth, details.agent, node
 

@@ -2,41 +2,33 @@
 
 Before a new effect or child run, and before it returns, a step asks about each earlier effect that
 no current step has performed, received or shown to its model. A model may repeat even an effect
-that it has seen, so a similar call needs a human too. So does an effect whose reply is still lost
-before a new effect or when the step returns. See decision record 0141.
+that it has seen, so a similar call needs a human too. At the same points, it settles the unknown
+outcomes that no call of its own is waiting for, such as those of cancelled calls.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from agentraft_ray._protocol.effect_answers import as_decision, call_content
+from agentraft_ray._protocol.effect_answers import call_content
 from agentraft_ray._protocol.effect_questions import (
     MAX_LISTED_EFFECTS,
     describe_call,
     differing,
     earlier_effect_question,
-    unknown_effect_question,
-    unknown_effect_question_id,
 )
-from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.messages import FindEffect, ForgetCalls, KnownEffect
+from agentraft_ray._protocol.messages import FindEffect, KnownEffect
 from agentraft_ray._protocol.records import (
     CallDetails,
-    CallRecorded,
-    EffectAnswer,
-    EffectRef,
     ListedCall,
 )
-from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
+from agentraft_ray._worker.effects.unknown_outcome import ask_for_outcome
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
-from agentraft_ray._worker.journal.failures import has_lost_reply
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.listed_effects import (
     abandoned_effects,
@@ -47,7 +39,7 @@ from agentraft_ray.checkpoint._log.listed_effects import (
 from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.checkpoint._log.traces import StartedEffect
 
-__all__ = ["Accounting", "NewCall", "has_happened"]
+__all__ = ["Accounting", "NewCall"]
 
 
 class NewCall(NamedTuple):
@@ -148,14 +140,15 @@ class Accounting:
 
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
-        await self._history.await_stops()
+        await self._history.await_stops(self._scope.path)
         await self._history.refresh_if_stale()
         if (
             await self._find_unaccounted()
             or await self._find_undecided()
-            or await self._lost_replies()
+            or await self._find_unsettled()
         ):
             return True
+        await self._release_entities()
         for check in self._history.preconditions:
             await check(self._scope)
         await self._execution.ask_about_skipped_answers(self._scope)
@@ -215,7 +208,7 @@ class Accounting:
         may_act = any(known.id in self._catalog.unfinished for known in unaccounted)
         if unaccounted and (may_act or await self._find_undecided()):
             await history.await_requests(self._scope.path)
-        if not await self._ask() and not await self._ask_about_lost_reply():
+        if not await self._ask():
             for known in await self._find_unaccounted():
                 await history.waive(known)
 
@@ -225,9 +218,18 @@ class Accounting:
         The effects are not waived, so the answer does not authorize a new effect.
         """
         await self._history.prepare_to_return()
-        while await self._ask() or await self._ask_about_lost_reply():
+        while await self._ask():
             pass
+        await self._release_entities()
         await self._history.drop_unrequested()
+
+    async def settle_child(self, child_id: bytes) -> None:
+        """Settle the unknown outcomes of a failed child run, before the step receives its error."""
+        history = self._history
+        await history.refresh()
+        self._catalog.forget(history.known[child_id])
+        while unknown := await self._unknown_effects(history.known[child_id]):
+            await self._resolve(unknown[0])
 
     # --- the selection of the effects ---
 
@@ -245,7 +247,36 @@ class Accounting:
                 found[known] = effects
             else:
                 history.excuse(known)
-        return {known: it for known, it in found.items() if not history.has_requested(known.id)}
+        found = {known: it for known, it in found.items() if not history.has_requested(known.id)}
+        # A child that has failed before it received a result reports a failure despite that effect.
+        for child in history.find_failed_children():
+            effects = outermost(await catalog.effects_of(child))
+            kept = catalog.decided.kept
+            if effects := [it for it in effects if not it.is_received and it.ref.id not in kept]:
+                found[child] = effects
+        return found
+
+    async def _find_unsettled(self) -> list[StartedEffect]:
+        """Return the unknown outcomes of the step and its child runs that hold up this call.
+
+        A call in progress settles its own outcome, and the step has not reacted to it yet.
+        """
+        history = self._history
+        path = self._scope.path
+        if self._execution.interceptor is not None:  # An evaluation performs no effect.
+            return []
+        return [
+            effect
+            for known in history.find_without_result()
+            if not (path and (history.is_open(known.id) or known.path.startswith(path)))
+            for effect in await self._unknown_effects(known)
+            # The answer about an effect holds for the effects that were interrupted inside it.
+            if effect.record.error or known.id in history.started or not history.is_covered(known)
+        ]
+
+    async def _unknown_effects(self, known: KnownEffect) -> list[StartedEffect]:
+        effects = await self._catalog.effects_of(known)
+        return [effect for effect in effects if _is_unknown(effect)]
 
     async def _find_undecided(self) -> list[StartedEffect]:
         """Return the effects that need an answer for this call."""
@@ -359,10 +390,6 @@ class Accounting:
             for answer in self._catalog.answers_about(effect.ref)
         ):
             return False
-        # A model that sees a timeout often repeats the action in other words.
-        is_lost = record.error is not None and not record.is_performed
-        if is_lost and (call.entities or record.stage == "interrupted"):
-            return True
         if not known.is_from_earlier_attempt:
             return False
         # Code that has neither a model nor a hint rewords nothing.
@@ -377,11 +404,14 @@ class Accounting:
         """Ask the next question, or return False if none is left."""
         await self._stop_dropped_children()
         if not (effects := await self._find_undecided()):
-            return False
+            unsettled = await self._find_unsettled()
+            if unsettled:
+                await self._resolve(unsettled[0])
+            return bool(unsettled)
         counterpart = self._counterpart(effects)
         effects = [counterpart] if counterpart else effects[:MAX_LISTED_EFFECTS]
         for effect in effects:
-            if effect.action.status == "unknown" and effect.record.kind == "effect":
+            if _is_unknown(effect):
                 await self._resolve(effect)
                 return True
         call = self._call and self._call.to_listed_call()
@@ -397,67 +427,6 @@ class Accounting:
         self._asked.update(effect.ref.id for effect in effects)
         await self._history.refresh()
         return True
-
-    async def _ask_about_lost_reply(self) -> bool:
-        """Ask whether an effect with a lost reply has happened, or return False if none is left.
-
-        The step's output or new call rests on the error that it has received in place of the
-        reply. So the journal forgets that error, and the next execution continues at the effect,
-        with its result or by running it again.
-        """
-        history = self._history
-        lost = await self._lost_replies()
-        if not lost:
-            return False
-        for _, effect in lost:
-            if await self._wait_if_running(effect):
-                return True
-        for known, effect in lost:
-            if not self._may_continue_at(known, effect):
-                await self._resolve(effect)
-                return True
-        outermost_paths = tuple(known.path for known, _ in lost)
-        paths = {
-            path
-            for known in history.known.values()
-            if not known.is_over and known.path.startswith(outermost_paths)
-            for path in (*enclosing_paths(known.path), known.path)
-        }
-        await self._execution.request(ForgetCalls(tuple(sorted(paths))))
-        await has_happened(history, self._scope, lost[0][1])
-        raise AssertionError("internal error: a forgotten answer was delivered")
-
-    def _may_continue_at(self, known: KnownEffect, effect: StartedEffect) -> bool:
-        """Return True if the step's next execution can receive the answer in an effect's call."""
-        history = self._history
-        if known.outer or known.is_child or not (known.path and history.has_requested(known.id)):
-            return False
-        # A step that has returned although the question was asked has cancelled that call again.
-        return _question_id(history, effect.ref) not in history.asked_before
-
-    async def _lost_replies(self) -> list[tuple[KnownEffect, StartedEffect]]:
-        """Return the effects of the step and its failed children whose reply is lost."""
-        history = self._history
-        if self._execution.interceptor is not None:  # An evaluation performs no effect.
-            return []
-        return [
-            (known, effect)
-            for known in list(history.known.values())
-            if known.is_own and (not known.is_over or (known.is_child and known.has_failed))
-            for effect in await self._catalog.effects_of(known)
-            if effect.action.status == "unknown" and effect.record.kind == "effect"
-            if _has_lost_reply(effect.record, is_covered=history.is_covered(known))
-            if self._call is None or self._may_replace(known, effect)
-        ]
-
-    def _may_replace(self, known: KnownEffect, effect: StartedEffect) -> bool:
-        """Return True if the new call may be the step's reaction to an effect's error."""
-        call = self._call
-        assert call is not None
-        record = effect.record
-        if known.id == call.id or call.is_apart(effect) or self._scope.is_in_effect:
-            return False
-        return record.error is not None and record.is_delivered and not known.is_child
 
     def _counterpart(self, effects: Sequence[StartedEffect]) -> StartedEffect | None:
         """Return the effect that is closest to the call, unless a human has compared one."""
@@ -503,62 +472,45 @@ class Accounting:
             await catalog.effects_of(known)
             catalog.unfinished.pop(known.id, None)
 
-    async def _wait_if_running(self, effect: StartedEffect) -> bool:
-        """Wait briefly and return True if an effect is in flight, or has a newer record."""
+    async def _is_changing(self, effect: StartedEffect) -> bool:
+        """Return True if an effect has a call in progress, is in flight, or has a newer record."""
         ref = effect.ref
         if ref.lineage != self._catalog.lineage:
             return False
         status = await self._execution.find_effect(FindEffect(ref.key))
-        if not status.is_running and status.position == ref.position:
-            return False
-        # Only the step's timeout limits an effect that the step has left running.
-        is_ours = self._call is None and ref.key in self._history.started
-        await self._execution.wait_for_others(self._scope, POLL_S, is_ours=is_ours)
-        await self._history.refresh()
-        return True
+        is_own_call = self._call is not None and self._call.id == ref.key
+        is_open = (
+            self._history.is_open(ref.key) and not is_own_call and not self._scope.is_in_effect
+        )
+        return is_open or status.is_running or status.position != ref.position
 
     async def _resolve(self, effect: StartedEffect) -> None:
-        """Wait for the outcome of an effect in flight, or else ask whether it has happened."""
-        execution = self._execution
-        ref = effect.ref
-        details = effect.record.details
-        if await self._wait_if_running(effect):
+        """Wait briefly for the outcome of an effect in flight, or else ask whether it happened."""
+        history = self._history
+        if not await self._is_changing(effect):
+            await ask_for_outcome(history, self._scope, effect)
             return
-        is_performed = await has_happened(self._history, self._scope, effect)
-        if details is not None and details.entities and execution.interceptor is None:
-            release = LeaseRequest(
-                "resolve", -1, details.entities, True, ref.key, ref.lineage, b"", details.name
-            )
-            await execution.recorder.lease(release)
-        ctx = execution.host.ctx
-        content = effect.record.execution
-        answer = EffectAnswer("happened" if is_performed else "absent", ref, content=content)
-        decision = as_decision(answer, ctx.run_id, 0, ctx.step_name, time.time())
-        await self._history.refresh(decisions=(decision,))
+        # Only the step's timeout limits an effect that the step has left running.
+        is_ours = effect.ref.key in history.started
+        await self._execution.wait_for_others(self._scope, POLL_S, is_ours=is_ours)
+        await history.refresh()
+
+    async def _release_entities(self) -> None:
+        """Release the entities of the settled effects that no call is about to take up."""
+        execution = self._execution
+        settled = self._catalog.settled
+        while settled and execution.interceptor is None:
+            _, effect = settled.popitem()
+            ref = effect.ref
+            details = effect.record.details
+            assert details is not None
+            is_open = self._history.is_open(ref.via[0] if ref.via else ref.key)
+            if not is_open and not await self._is_changing(effect):
+                release = LeaseRequest(
+                    "resolve", -1, details.entities, True, ref.key, ref.lineage, b"", details.name
+                )
+                await execution.recorder.lease(release)
 
 
-def _has_lost_reply(record: CallRecorded, *, is_covered: bool) -> bool:
-    """Return True if an effect with an unknown outcome has received no answer from its service."""
-    if record.error is None:  # It was cut off, together with any effect around it.
-        return not is_covered
-    data = record.output.data if record.output else None
-    return data is None or has_lost_reply(data)  # An effect with a key records no exception.
-
-
-async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffect) -> bool:
-    """Return a human's answer about an unknown outcome. Suspend the step until there is one."""
-    ref = effect.ref
-    record = effect.record
-    status = effect.with_answers(history.catalog.answers_about(ref)).action.status
-    if status != "unknown":
-        return status == "succeeded"
-    error = record.error.message if record.error else record.details and record.details.error
-    is_own = ref.lineage == history.catalog.lineage
-    reason = (error or "").partition(CAUSE_SEPARATOR)[0]  # The log has the causes.
-    question = unknown_effect_question(record.name, reason, None if is_own else ref)
-    return await history.execution.answer(scope, _question_id(history, ref), question) != "no"
-
-
-def _question_id(history: EffectHistory, ref: EffectRef) -> bytes:
-    key = ref.key if ref.lineage == history.catalog.lineage else ref.id.encode()
-    return unknown_effect_question_id(key, ref.position)
+def _is_unknown(effect: StartedEffect) -> bool:
+    return effect.action.status == "unknown" and effect.record.kind == "effect"

@@ -27,12 +27,15 @@ class EffectCatalog:
         decided: The latest decisions that the step has received.
         undone: The ids of the lineage's own effects that are undone.
         unfinished: The run id of each child that was running or waiting when it was read, by id.
+        settled: The effects that hold entities, and whose outcome a human has since given, by id.
     """
 
     def __init__(self, execution: Execution, decided: EffectDecisions) -> None:
         ctx = execution.host.ctx
         self.lineage = ctx.keys_of or ctx.run_id
         self.unfinished: dict[bytes, str] = {}
+        self.settled: dict[str, StartedEffect] = {}
+        self._seen_settled: set[tuple[str, bytes]] = set()
         self._execution = execution
         self._read: dict[int, list[StartedEffect]] = {}  # by log position
         self._dropped: list[StartedEffect] | None = None
@@ -115,6 +118,14 @@ class EffectCatalog:
     def _apply_answers(self, effects: list[StartedEffect]) -> list[StartedEffect]:
         if not self._answers:
             return effects
+        for effect in effects:
+            record = effect.record
+            key = effect.ref.id, record.execution
+            holds_entities = record.details and record.details.entities and not record.is_performed
+            is_settled = holds_entities and effect.find_outcome(self.answers_about(effect.ref))
+            if is_settled and key not in self._seen_settled:
+                self._seen_settled.add(key)
+                self.settled[effect.ref.id] = effect
         return [it.with_answers(self._answers.get(it.action.id, ())) for it in effects]
 
     async def _at(self, position: int) -> list[StartedEffect]:

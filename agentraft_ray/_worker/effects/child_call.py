@@ -111,8 +111,9 @@ class ChildCall(StepCall):
         execution = self.execution
         history = self._history
         history.open_children[self.scope] = asyncio.current_task()
+        outcome = None
         try:
-            return await self._perform()
+            outcome = await self._perform()
         except asyncio.CancelledError:
             if self.id and not execution.is_closed:
                 history.stops.add(stop := execution.host.detach(self._stop()))
@@ -121,6 +122,8 @@ class ChildCall(StepCall):
             raise
         finally:
             history.open_children.pop(self.scope, None)
+            history.note_return(self.scope.path, has_result=bool(outcome and not outcome.error))
+        return outcome
 
     async def _stop(self) -> None:
         """Stop the child and record that, so that its effects are unaccounted for."""
@@ -227,6 +230,8 @@ class ChildCall(StepCall):
             try:
                 result = await self._run_child(status, mode)
                 exhausted = self._exhausted_budget(result)
+                if result.effects and not result.success and exhausted is None:
+                    await self._settle_effects(result)
                 result.raise_for_error()
                 outcome = CallOutcome(self.encode(result.output, "stored"))
             except AgentRaftError as error:
@@ -237,11 +242,20 @@ class ChildCall(StepCall):
                 await self._deliver(end)
             else:  # The error is not delivered, so a replay continues the child.
                 await execution.request(end)
+        if outcome.error is not None and self.details and self.details.actions:
+            self._history.is_stale = True  # The step may have to account for the child's effects.
         if exhausted is not None:  # The whole row stops, so that it can continue later.
             await execution.budget.fail(exhausted)
         if outcome.error is not None and execution.is_budget_spent:
             await execution.budget.wait_for_children()
         return outcome
+
+    async def _settle_effects(self, failed: RunResult) -> None:
+        """Keep a child's failure from the step while one of its effects may have happened."""
+        history = self._history
+        if any(effect.status == "unknown" for effect in failed.effects):
+            await self.execution.request(ReportCost())
+            await Accounting(history, self.scope, None).settle_child(self.id)
 
     def _exhausted_budget(self, result: RunResult) -> tuple[str, float] | None:
         """Return the resource and limit of the shared budget that has stopped the child."""
@@ -326,7 +340,7 @@ class ChildCall(StepCall):
         history = self._history
         scope = self.scope
         name = f"a child run of {self._pipeline.name!r}"
-        await history.await_stops()
+        await history.await_stops(scope.path)
         await history.refresh_if_stale()
         if self._replaces:
             # A loop reaches the other named children only after this child has ended.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -21,6 +22,7 @@ from agentraft_ray._protocol.messages import (
     StartEffect,
 )
 from agentraft_ray._protocol.records import (
+    CallDetails,
     CallRecorded,
     CallStage,
     EffectRef,
@@ -29,10 +31,10 @@ from agentraft_ray._protocol.records import (
     abbreviate,
 )
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._util.outages import Outage, is_reply_lost
+from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
-from agentraft_ray._worker.effects.accounting import Accounting, NewCall, has_happened
+from agentraft_ray._worker.effects.accounting import Accounting, NewCall
 from agentraft_ray._worker.effects.approval import CallApproval
 from agentraft_ray._worker.effects.confirmed_result import ask_for_result
 from agentraft_ray._worker.effects.entity_lease import EntityLease
@@ -40,17 +42,31 @@ from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.lease_messages import Holder
-from agentraft_ray._worker.effects.outcomes import declares_not_performed, was_refused
+from agentraft_ray._worker.effects.outcomes import (
+    Failure,
+    classify_failure,
+    declares_not_performed,
+    describe_cause,
+)
 from agentraft_ray._worker.effects.rule_check import RuleCheck
-from agentraft_ray._worker.effects.write_requests import WriteRequests
+from agentraft_ray._worker.effects.unknown_outcome import ask_for_outcome, was_asked
+from agentraft_ray._worker.effects.write_requests import WriteRequests, count_inner_effect
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.execution import Backoff, Pause
-from agentraft_ray._worker.journal.failures import encode_failure
+from agentraft_ray._worker.journal.failures import decode_failure, encode_failure
+from agentraft_ray.breaker._effect_health import MAX_UNKNOWN_IN_A_ROW
 from agentraft_ray.checkpoint._log.lineage import CORRECTED, WITHDRAWN
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
-from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
+from agentraft_ray.errors import (
+    ActionBlocked,
+    CallFailed,
+    EffectNotPerformed,
+    EffectRepeated,
+    NonRetryableError,
+)
 from agentraft_ray.guard._rules import blocked_error
+from agentraft_ray.taxonomy import FaultKind
 
 __all__ = ["EffectCall", "EffectResultLost"]
 
@@ -59,6 +75,8 @@ _ROW_CHANGES = {
     WITHDRAWN: "this batch row has left the input. Restore the row, or retry it by its id",
 }
 _MAX_LIST_CHARS = 1_000
+# Most services remember an idempotency key for 24 hours. The margin allows for clocks and queues.
+_KEY_LIFETIME_S = 12 * 3600.0
 _SUSPENDED = (
     "its function did not finish, because a call inside it had to wait; 'no' runs the function "
     "again without repeating its recorded calls, and 'yes' skips the rest"
@@ -72,19 +90,27 @@ class EffectResultLost(NonRetryableError):
 class EffectCall(StepCall):
     """A call with a side effect, which must not run twice or without a verdict.
 
-    `_try` is the sequence: find the receipt, lease the entities, check the rules, record the start,
-    run the function and record the end. The last three continue even if the caller is cancelled or
-    the attempt ends. After any wait, the sequence begins again, so that the verdicts are fresh.
+    `_try` and `_start` are the sequence: find the receipt, lease the entities, check the rules,
+    record the start, run the function and record the end. The last three continue even if the
+    caller is cancelled or the attempt ends. After any wait, the sequence begins again, so that the
+    verdicts are fresh.
+
+    It also begins again after an unknown outcome, which the caller never receives. It then finds
+    that record, just as after a crash, and repeats the function with its key or asks a human.
 
     The sequence runs on the host's event loop. Only the rules and the function run in the caller's
     thread.
+
+    Args:
+        service: The name of the breaker that counts the effect's unknown outcomes. An inner effect
+            has that of the outermost effect, because pausing it would interrupt that one.
     """
 
     kind = "effect"
     is_effect = True
 
     def __init__(
-        self, *arguments: Any, effect: EffectSpec, history: EffectHistory, gate: Gate
+        self, *arguments: Any, effect: EffectSpec, history: EffectHistory, gate: Gate, service: str
     ) -> None:
         super().__init__(*arguments)
         self._effect = effect
@@ -98,7 +124,9 @@ class EffectCall(StepCall):
         self._undone = 0  # the number of undone effects when the call was identified
         self._backoff = Backoff()
         self._writes: WriteRequests | None = None  # None unless the function was called
+        self._failure: Failure | None = None  # the meaning of the latest exception
         self._may_resume = effect.is_keyed  # whether it may run again after an unknown outcome
+        self._service = "" if self.execution.interceptor else service
         self._is_cancelled = self._is_executing = self._is_delivering = False
         self.scope.is_guarded = self._rules is not None
 
@@ -119,6 +147,10 @@ class EffectCall(StepCall):
             self._is_cancelled = True
             raise
         finally:
+            if outcome is None:
+                self._history.note_abandoned(self.scope.path)
+            else:
+                self._history.note_return(self.scope.path, has_result=outcome.error is None)
             if outcome is None or outcome.error is not None:
                 self._history.ids.release(self.scope.path)
             if not self._is_executing:  # Otherwise the effect continues without its caller.
@@ -142,15 +174,34 @@ class EffectCall(StepCall):
             return None
         if record is None and (same := self._same_effect()):
             return await self._receive(same)
-        if record is not None and self._is_final(record, status):
+        if record is not None and record.is_performed:
             return await self._reuse(record)
+        if status.refusal >= 0 and (refusal := await self._repeat_refusal(status.refusal)):
+            return refusal
         if ledger.replaced_by or ledger.expired:
             await self._check_lineage(ledger)
-        resumed = record if self._may_resume else None
-        if record is not None and resumed is None and await self._has_happened(record, position):
+
+        # Settle the outcome of an earlier execution, unless the idempotency key can do that.
+        if record is None or self._has_valid_key(record, status):
+            return await self._start(ledger, status, resumed=record)
+        answer = await ask_for_outcome(self._history, self.scope, self._started(record, status))
+        await self._lease.end("resolve")
+        if answer == "happened":
             return await self._confirm(position)
-        is_changed = record is None and await self._accounting().is_needed()
-        if record is None and not is_changed and self._history.catalog.decided.decisions:
+        if answer == "failed":
+            await self._record_refusal(record, position)
+            return None
+        return await self._start(ledger, status, resumed=None)
+
+    async def _start(
+        self, ledger: LedgerView, status: EffectStatus, *, resumed: CallRecorded | None
+    ) -> CallOutcome | None:
+        """Continue `_try` for an effect that may run. `resumed` is repeated with its key."""
+        position = status.position
+        if status.is_paused:
+            await self._wait_for_breaker()
+        is_changed = resumed is None and await self._accounting().is_needed()
+        if position < 0 and not is_changed and self._history.catalog.decided.decisions:
             await self._accounting().ask_if_undone()
 
         # Lease the entities and check the rules. A human's refusal needs neither.
@@ -163,7 +214,9 @@ class EffectCall(StepCall):
                 check = await self._rules.check(position, resumed, lease, ledger)
         needs_human = resumed is None and self._approval.is_missing(position, check)
         if holder or is_changed or needs_human or (check and not check.allows(self.spec.arguments)):
-            return await self._give_way(ledger, status, holder, check, is_changed=is_changed)
+            return await self._give_way(
+                ledger, status, holder, check, is_changed=is_changed, is_resumed=resumed is not None
+            )
 
         # Record the start, run the function, and record the end.
         return await self._run_shielded(ledger, position, check, is_resumed=resumed is not None)
@@ -176,6 +229,7 @@ class EffectCall(StepCall):
         check: GuardCheck | None,
         *,
         is_changed: bool,
+        is_resumed: bool,
     ) -> CallOutcome | None:
         """Release the entities of a call that cannot start. Return its block, or else wait."""
         await self._lease.end("leave")
@@ -187,10 +241,9 @@ class EffectCall(StepCall):
             self._gate.leave(self.scope)
             await self._accounting().settle()
         elif holder is not None:
-            if await self._history.is_current(ledger):
-                await self._lease.wait_for_unknown(holder)
+            await self._wait_for_holder(holder, ledger)
         elif check is not None and is_blocked:
-            if status.position < 0 or not self._may_resume:
+            if not is_resumed:
                 return await self._block(check, is_restart=status.position >= 0)
             self._may_resume = False  # The effect itself may be the reason, so a human decides.
         elif self._rules and check and not check.allows(self.spec.arguments):
@@ -198,6 +251,25 @@ class EffectCall(StepCall):
         else:
             await self._approval.ask(status.position)
         return None
+
+    async def _wait_for_holder(self, holder: Holder, ledger: LedgerView) -> None:
+        """Wait for the effect with an unknown outcome that holds one of the call's entities."""
+        history = self._history
+        is_own = holder.lineage == history.catalog.lineage and holder.effect != self.id
+        if is_own and history.is_open(holder.effect):  # Its own call is settling the outcome.
+            await self.execution.wait_for_others(self.scope, POLL_S, is_ours=False)
+        elif await history.is_current(ledger):
+            await self._lease.wait_for_unknown(holder)
+
+    async def _wait_for_breaker(self) -> None:
+        """Suspend the step until it may probe the effect, or another run has succeeded with it."""
+        outage = Outage(FaultKind.SERVER_ERROR, True, self._service, has_answered=True)
+        error = KnownOutage(
+            f"the {self._service} is paused after {MAX_UNKNOWN_IN_A_ROW} unknown outcomes in a "
+            "row. One run at a time tries it, and the others continue when it works again.",
+            outage=outage,
+        )
+        await self.execution.wait_out(self.scope, self.public_name, error, outage, None)
 
     async def _enter(self) -> LedgerView:
         """Copy the lineage's effects, identify the call among them, and wait for its turn."""
@@ -272,7 +344,8 @@ class EffectCall(StepCall):
 
     async def _find(self) -> EffectStatus:
         path = self.scope.path if self.scope.is_guarded else None
-        return await self.execution.find_effect(FindEffect(self.id, path))
+        service = "" if self._outer else self._service
+        return await self.execution.find_effect(FindEffect(self.id, path, service))
 
     async def _wait_while_running(self) -> None:
         if any(outer.is_effect and outer.effect_id == self.id for outer in self.scope.ancestors):
@@ -292,11 +365,20 @@ class EffectCall(StepCall):
         path = self.scope.path
         return record.path == path and self._history.ids.is_journaled(self.id, path)
 
-    def _is_final(self, record: CallRecorded, status: EffectStatus) -> bool:
-        """Return True if the call receives the recorded outcome."""
-        # An automatic retry of the step receives the same error.
-        is_same_error = status.is_over and not self._may_resume and self._is_own(record)
-        return record.is_performed or is_same_error
+    def _started(self, record: CallRecorded, status: EffectStatus) -> StartedEffect:
+        ctx = self.ctx
+        lineage = self._history.catalog.lineage
+        ref = EffectRef(lineage, self.id, ctx.step_name, ctx.run_id, status.position)
+        return StartedEffect.of(record, ref)
+
+    def _has_valid_key(self, record: CallRecorded, status: EffectStatus) -> bool:
+        """Return True if a repetition is safe. A human who has been asked may act on the answer."""
+        is_fresh = time.time() - status.first_at < _KEY_LIFETIME_S
+        return (
+            self._may_resume
+            and is_fresh
+            and not was_asked(self._history, self._started(record, status))
+        )
 
     async def _reuse(self, record: CallRecorded) -> CallOutcome:
         """Deliver a recorded outcome, which is a repeat if another call or step has received it."""
@@ -379,14 +461,35 @@ class EffectCall(StepCall):
         await execution.deliver(self.scope, self.event("reused", outcome))
         return outcome
 
-    async def _has_happened(self, record: CallRecorded, position: int) -> bool:
-        """Ask a human about an unknown outcome, and release the entities that it holds."""
-        history = self._history
-        ctx = self.ctx
-        ref = EffectRef(history.catalog.lineage, self.id, ctx.step_name, ctx.run_id, position)
-        is_performed = await has_happened(history, self.scope, StartedEffect.of(record, ref))
-        await self._lease.end("resolve")
-        return is_performed
+    async def _record_refusal(self, record: CallRecorded, position: int) -> None:
+        """Turn an unknown outcome into a refusal with the same error, as a human has decided."""
+        if record.error is None or record.output is None or record.output.data is None:
+            error = EffectNotPerformed("A reviewer has found that the action did not happen.")
+            self._failure = None
+            outcome = super().error_outcome(error)
+            text = str(error)
+        else:
+            # Without its outage, because waiting for the service would not end this error.
+            cause, _ = decode_failure(record.output.data)
+            outcome = CallOutcome(encode_failure(cause, None), record.error)
+            text = record.details.error if record.details else ""
+        self.details = self.details and replace(self.details, error=text)
+        event = self.event("void", outcome, disproves=True, is_refusal=True)
+        self._history.note_end(event)
+        await self.execution.request(ConfirmEffect(event, position))
+
+    async def _repeat_refusal(self, position: int) -> CallOutcome | None:
+        """Deliver the error of an equal call, or return None if the function may run again."""
+        record = await self.execution.read(position)
+        if record.arguments != self.spec.arguments or record.at < await self._history.retried_at():
+            return None
+        outcome = self.adopt(record)
+        await self.execution.deliver(self.scope, self._as_plain_call(self.event("ended", outcome)))
+        return outcome
+
+    def _as_plain_call(self, event: CallEvent) -> CallEvent:
+        """Return the event of an effect that has not started as the outcome of an ordinary call."""
+        return replace(event, id=b"", kind="call", name=self.public_name)
 
     async def _entered_result(self, position: int) -> CallOutcome:
         """Return the result of an effect that a human has confirmed."""
@@ -411,15 +514,14 @@ class EffectCall(StepCall):
         return outcome
 
     async def _block(self, check: GuardCheck, *, is_restart: bool) -> CallOutcome:
-        """Deliver `ActionBlocked`, as the outcome of an ordinary call because nothing started."""
+        """Deliver `ActionBlocked`."""
         if is_restart:
             await self.execution.request(self.event("void", disproves=True))
         error = blocked_error(check.tool, [(it.rule, it.hint) for it in check.objections])
         info = ErrorInfo(ActionBlocked.__name__, str(error), error.fields)
         outcome = CallOutcome(encode_failure(error, None), info, cause=error)
         self.details = self.details and replace(self.details, error=error.hint)
-        event = self.event("ended", outcome, check=check)
-        event = replace(event, id=b"", kind="call", name=check.tool)
+        event = self._as_plain_call(self.event("ended", outcome, check=check))
         await self._gate.count_block(event)
         if self._rules and (blame := self._rules.blame()):  # The step cannot repair its inputs.
             await self.execution.request(event)
@@ -464,13 +566,17 @@ class EffectCall(StepCall):
     async def _execute(
         self, ledger: LedgerView, position: int, check: GuardCheck | None, *, is_resumed: bool
     ) -> CallOutcome | None:
-        """Record the start, run the function and record the end. Return None if it did not run."""
+        """Record the start, run the function and record the end.
+
+        Return None if the function did not run, or if its outcome is unknown and not an outage to
+        wait out.
+        """
         execution = self.execution
         history = self._history
         lease = self._lease
         scope = self.scope
         self.details = details = self.details and replace(self.details, error="")
-        self._writes = None
+        self._writes = self._failure = None
         disproves = position >= 0 and not is_resumed
         began = self.event("began", check=check, disproves=disproves)
         if not await execution.write(StartEffect(began, position)):
@@ -492,39 +598,80 @@ class EffectCall(StepCall):
         history.ids.take(self.id, scope.path)
         try:
             outcome = await self.bridge.in_caller(partial(self.attempt, self.spec.fn))
+        except GeneratorExit:
+            raise
         except BaseException as error:
-            if isinstance(error, self.spec.passthrough) and not self._may_have_written:
-                await lease.end("withdraw")
-                execution.write_later(self._end("void", kept))
-            elif not isinstance(error, GeneratorExit):
-                if execution.was_suspended_in(scope):
-                    self.details = self.details and replace(self.details, error=_SUSPENDED)
-                execution.write_later(self._end("interrupted", kept))
+            await self._record_interruption(error, kept, is_resumed=is_resumed)
             raise
 
         # The release precedes the record, because a replay would not make up for a missed release.
-        stage = self._stage_after(outcome.cause, is_resumed=is_resumed)
-        if stage == "void":
+        end = self._build_end(outcome, kept, details, is_resumed=is_resumed)
+        if end.stage == "void":
             await lease.end("withdraw")
-        else:
-            self.details = self.details or details  # A tool that pauses after a write is listed.
-            if outcome.outage is None:
-                is_known = outcome.error is None or isinstance(outcome.cause, EffectResultLost)
-                await lease.end("resolve" if is_known else "leave")
-        end = self._end(stage, kept, outcome)
+        elif outcome.outage is None:
+            await lease.end("resolve" if end.stage == "ended" else "leave")
         history.note_end(end)
-        if outcome.outage is not None or self._is_cancelled:
-            await execution.write(end if outcome.outage is None else replace(end, data=None))
-        else:
-            self._is_delivering = True
-            execution.pin_open_calls()
-            await execution.deliver(scope, end)
+        is_unknown = end.stage == "interrupted"
+        if is_unknown or outcome.outage is not None or self._is_cancelled:
+            await execution.write(end)
+            return None if outcome.outage is None else outcome
+        self._is_delivering = True
+        execution.pin_open_calls()
+        await execution.deliver(scope, end)
         return outcome
 
-    def _end(
-        self, stage: CallStage, check: GuardCheck | None, outcome: CallOutcome | None = None
+    def _build_end(
+        self,
+        outcome: CallOutcome,
+        check: GuardCheck | None,
+        details: CallDetails | None,
+        *,
+        is_resumed: bool,
     ) -> CallEvent:
-        return self.event(stage, outcome, check=check if stage == "interrupted" else None)
+        """Return the event for the end of the function, and decide whether its key may repeat it.
+
+        `details` describes the call before the function ran.
+        """
+        failure = self._failure
+        own_service = "" if self._outer else self._service
+        if failure is None:
+            return self.event("ended", outcome, service=own_service)
+        # A failed repetition says nothing about the execution before it.
+        if failure.kind != "unknown" and not is_resumed:
+            is_refusal = failure.kind == "refused" and not self._effect.is_atomic
+            service = own_service if failure.outage is None else ""
+            event = self.event("void", outcome, is_refusal=is_refusal, service=service)
+            return event if outcome.outage is None else replace(event, data=None)
+        if is_resumed and failure.outage is None:  # Further repetitions would end in the same way.
+            self._may_resume = False
+        self.details = self.details or details  # A tool that pauses after a write is listed.
+        service = "" if self._may_resume else self._service
+        return self.event("interrupted", outcome, check=check, service=service)
+
+    async def _record_interruption(
+        self, error: BaseException, check: GuardCheck | None, *, is_resumed: bool
+    ) -> None:
+        """Record the end of a function that was stopped, or that has paused for a human."""
+        execution = self.execution
+        writes = self._writes
+        is_suspended = execution.was_suspended_in(self.scope)
+        if isinstance(error, self.spec.passthrough):
+            may_have_acted = writes is not None and writes.may_have_succeeded
+        elif is_suspended and self._effect.is_atomic:  # The calls inside it will be replayed.
+            may_have_acted = writes is not None and writes.may_have_own_write
+        else:
+            may_have_acted = True
+        if not may_have_acted and not is_resumed:
+            await self._lease.end("withdraw")
+            execution.write_later(self._end("void", check))
+        elif is_suspended:
+            self.details = self.details and replace(self.details, error=_SUSPENDED)
+            execution.write_later(self._end("interrupted", check))
+        else:
+            execution.write_later(self.event("interrupted", check=check, service=self._service))
+
+    def _end(self, stage: CallStage, check: GuardCheck | None) -> CallEvent:
+        return self.event(stage, check=check if stage == "interrupted" else None)
 
     def event(
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
@@ -540,40 +687,23 @@ class EffectCall(StepCall):
         with self._writes.observing():
             return await self.bridge.call(fn, None)
 
-    @property
-    def _may_have_written(self) -> bool:
-        return self._writes is not None and self._writes.may_have_succeeded
-
-    def _is_declined(self, error: Exception) -> bool:
-        """Return True if the function itself, not a call inside it, raised `EffectNotPerformed`."""
-        return declares_not_performed(error) and not self.execution.inner_causes_of(
-            error, self.scope.path
-        )
-
-    def _is_not_performed(self, error: Exception) -> bool:
-        return not isinstance(error, EffectResultLost) and (
-            self._writes is None
-            or self._is_declined(error)
-            or (not self._may_have_written and was_refused(error, super().outage_in(error)))
-        )
+    def _classify(self, error: Exception) -> Failure:
+        outage = super().outage_in(error)
+        effect = self._effect
+        # The exception of an inner effect says nothing about the rest of this function.
+        is_own = not self.execution.inner_causes_of(error, self.scope.path)
+        if self._writes is None or (is_own and declares_not_performed(error)):
+            return Failure("not performed", outage)
+        is_mcp = effect.declared is not None and effect.declared.is_mcp
+        may_repeat = effect.is_atomic or effect.is_keyed or is_mcp
+        return classify_failure(error, outage, self._writes, may_repeat=may_repeat)
 
     def outage_in(self, error: Exception) -> Outage | None:
         """Return the outage that caused an error, if the function may run again after it."""
-        may_repeat = self._may_resume or self._is_not_performed(error)
-        return super().outage_in(error) if may_repeat and not self._is_declined(error) else None
-
-    def is_lost(self, error: Exception) -> bool:
-        """Return True if an error means that the reply was lost."""
-        return is_reply_lost(error) and not self._is_not_performed(error)
-
-    def _stage_after(self, error: Exception | None, *, is_resumed: bool) -> CallStage:
-        """Return the stage that records the end of the function."""
-        if error is None:
-            return "ended"
-        if self._is_not_performed(error) and not is_resumed:
-            return "void"
-        is_outage = self.is_lost(error) or super().outage_in(error) is not None
-        return "interrupted" if is_outage else "ended"
+        failure = self._failure
+        if failure is None or (failure.kind == "unknown" and not self._may_resume):
+            return None
+        return failure.outage
 
     def encode(self, output: Any, source: Source = "new") -> bytes:
         """Encode the result, or raise EffectResultLost so that the effect does not run again."""
@@ -588,13 +718,19 @@ class EffectCall(StepCall):
 
     def error_outcome(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception. `EffectResultLost` keeps its own message."""
+        if not isinstance(error, EffectResultLost):
+            self._failure = self._classify(error)
         outcome = super().error_outcome(error)
-        if outcome.error is None or not isinstance(error, EffectResultLost):
-            return outcome
-        return outcome._replace(error=replace(outcome.error, message=str(error)))
+        assert outcome.error is not None
+        if self._failure is None:
+            return outcome._replace(error=replace(outcome.error, message=str(error)))
+        fields = {**outcome.error.fields, "cause": describe_cause(error, self._failure.outage)}
+        return outcome._replace(error=replace(outcome.error, fields=fields))
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
-        if outcome.error is not None and outcome.error.kind == ActionBlocked.__name__:
+        if outcome.error is None:
+            count_inner_effect()
+        elif outcome.error.kind == ActionBlocked.__name__:
             self._gate.blocked += (self.spec.arguments,)
         if not outcome.is_repeat:
             return super()._unwrap(outcome)

@@ -27,6 +27,7 @@ from agentraft_ray._worker.journal.delivery import IDLE_TICK_S
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.commands import cancel_command, push
+from agentraft_ray.checkpoint._log.lineage import fold_ancestors
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 __all__ = ["POLL_S", "EffectHistory"]
@@ -59,11 +60,11 @@ class EffectHistory:
         catalog: The descriptions of the known effects, and the answers about them.
         suspects: The known effects and child runs that a new call may repeat in other words.
         follows_dropped: Whether this is a child run whose ancestors may have given up effects.
-        has_stopped: Whether this execution has cancelled a child run that has effects.
+        has_stopped: Whether this execution has cancelled an effect, or a child run with effects.
         has_failed_child: Whether a child run of this execution has failed.
         open_children: The task of each call of a child run in progress.
         stops: The stops of cancelled child runs in progress.
-        asked_before: The ids of the questions that were open or answered at the start.
+        asked: The ids of the step's questions that are open or answered.
         is_stale: Whether `known` lacks an effect of this execution that a question may need.
     """
 
@@ -74,6 +75,8 @@ class EffectHistory:
         self.preconditions: list[Callable[[Scope], Coroutine[Any, Any, None]]] = []
         self.execution = execution
         self._requested: set[bytes] = set()
+        self._received: set[bytes] = set()  # those whose result has reached the step's code
+        self._open_calls: dict[bytes, bytes] = {}  # the ids that calls in progress request, by path
         self._excused: set[bytes] = set()  # shown to a model, or in need of no answer
         self._succeeded: set[bytes] = set()
         self._shown: set[bytes] = set()
@@ -83,12 +86,13 @@ class EffectHistory:
         self.open_children: dict[Scope, asyncio.Task[Any] | None] = {}
         self.stops: set[asyncio.Future[None]] = set()
         self._ledger: LedgerView | None = None
+        self._retried_at: float | None = None
         self._refreshing = asyncio.Lock()
         self._children: dict[bytes, _Child] = {}
         self._has_diverged = False  # whether the step has left out a child of its journal
         self._entering = asyncio.Lock()
         self._describing = asyncio.Lock()
-        self.asked_before = replay.questions
+        self.asked = set(replay.questions)
         self.has_feedback = replay.feedback is not None
         self._update(replay.effects)
 
@@ -103,6 +107,9 @@ class EffectHistory:
         self._within = within
         self._own_children = [it for it in self.known.values() if it.is_child and it.is_own]
         self._open = [effect for effect in self.known.values() if not effect.is_accounted_for]
+        self._without_result = [
+            it for it in self.known.values() if it.is_own and (it.has_failed or not it.is_over)
+        ]
         self._of_earlier_attempts = [
             it
             for it in self.known.values()
@@ -169,12 +176,24 @@ class EffectHistory:
         self._update(reply.effects)
 
     async def refresh_if_stale(self) -> None:
-        """Call `refresh` if an effect has lost its response or a child was stopped since."""
+        """Call `refresh` if an effect has failed or a call was cancelled since."""
         if self.is_stale or self._refreshing.locked():
             async with self._refreshing:
                 if self.is_stale:
                     self.is_stale = False
                     await self.refresh()
+
+    async def retried_at(self) -> float:
+        """Return the Unix time at which a human last retried or forked the root run, or 0.
+
+        The retries and forks of a child run do not count, because they can be automatic.
+        """
+        if self._retried_at is None:
+            ctx = self.execution.host.ctx
+            read = partial(fold_ancestors, parent=ctx.task.parent or ctx.run_id)
+            states = await self.execution.use_logs(read)
+            self._retried_at = states[-1].retried_at if states else 0.0
+        return self._retried_at
 
     # --- requests ---
 
@@ -209,7 +228,32 @@ class EffectHistory:
     def note_request(self, effect_id: bytes, path: bytes) -> None:
         """Note that the call at `path` has requested an effect or child run."""
         self._requested.add(effect_id)
+        self._open_calls[path] = effect_id
         self.ids.reserve(effect_id, path)
+
+    def note_return(self, path: bytes, *, has_result: bool) -> None:
+        """Note that the call at `path` has ended with a result or an error."""
+        effect_id = self._open_calls.pop(path, None)
+        if effect_id is not None and has_result:
+            self._received.add(effect_id)
+
+    def note_abandoned(self, path: bytes) -> None:
+        """Note that the call of an effect has ended without an outcome, as if it was cancelled.
+
+        The step cannot know whether that effect has happened, so the call does not account for it.
+        """
+        effect_id = self._open_calls.pop(path, None)
+        if (
+            effect_id is not None
+            and effect_id not in self._received
+            and not self.is_open(effect_id)
+        ):
+            self._requested.discard(effect_id)
+            self.is_stale = self.has_stopped = True
+
+    def is_open(self, effect_id: bytes) -> bool:
+        """Return True if a call of an effect or child run is in progress."""
+        return effect_id in self._open_calls.values()
 
     def has_requested(self, effect_id: bytes) -> bool:
         """Return True if this execution has requested or replayed an effect or child run."""
@@ -221,9 +265,12 @@ class EffectHistory:
             settled.discard(child_id)
         self.is_stale = self.has_stopped = True
 
-    async def await_stops(self) -> None:
-        """Wait until cancelled child runs have stopped. Step code need not await their calls."""
-        if self.open_children:
+    async def await_stops(self, path: bytes = b"") -> None:
+        """Wait until cancelled calls have ended. The call at `path` is the one that waits.
+
+        Step code need not await the calls that it has cancelled.
+        """
+        if self.open_children or any(not path.startswith(other) for other in self._open_calls):
             for _ in range(_CANCELLATION_TURNS):
                 await asyncio.sleep(0)
         while self.stops:
@@ -235,10 +282,14 @@ class EffectHistory:
         Return True if there are any such effects.
         """
         for effect in (inside := self._within.get(path, ())):
+            has_result = effect.is_received and effect.id in self._succeeded
+            if not (has_result or effect.is_child):  # See `note_abandoned`.
+                continue
             if not effect.is_held and effect.id not in self._requested:
                 self.execution.host.loop.call_soon_threadsafe(self._mark, effect.id, "claimed")
             self._requested.add(effect.id)
-            if effect.is_received and effect.id in self._succeeded:
+            if has_result:
+                self._received.add(effect.id)
                 self.ids.reserve(effect.id, effect.path)
         return bool(inside)
 
@@ -254,7 +305,9 @@ class EffectHistory:
         effects = [await self.execution.read(effect.position) for effect in shown]
         for record in effects:
             known = self.known.get(record.id)
-            if known and not known.is_accounted_for and record.id not in self._excused:
+            is_new = known and not known.is_accounted_for and record.id not in self._excused
+            # A model cannot take an effect into account while its outcome is unknown.
+            if is_new and record.is_performed:
                 self._excused.add(record.id)
                 self._shown.add(record.id)
                 self._mark(record.id, "shown", record.public_name)
@@ -343,7 +396,7 @@ class EffectHistory:
                 await self.ledger()
         await execution.sleep(0)  # Let the callbacks of `note_replay` run.
         is_due = any(effect.is_due for effect in self.find_unrequested(b""))
-        if self.is_stale or is_due or self.may_lack_replies:
+        if self.is_stale or is_due or self.may_have_unknown_outcomes:
             await self.refresh()
 
     async def drop_unrequested(self) -> None:
@@ -406,10 +459,23 @@ class EffectHistory:
     # --- unknown outcomes ---
 
     @property
-    def may_lack_replies(self) -> bool:
+    def may_have_unknown_outcomes(self) -> bool:
         """Whether an effect of the step has no result yet, or a child run has failed."""
-        is_open = any(it.is_own and not (it.is_over or it.is_child) for it in self.known.values())
+        is_open = any(not it.is_child for it in self._without_result)
         return is_open or self.has_failed_child or not self.started <= self._succeeded
+
+    def find_without_result(self) -> list[KnownEffect]:
+        """Return the step's effects and child runs that are not known to have a result."""
+        return [it for it in self._without_result if it.id not in self._received]
+
+    def find_failed_children(self) -> list[KnownEffect]:
+        """Return the child runs whose error this execution has received, and not accounted for."""
+        return [
+            child
+            for child in self.find_without_result()
+            if child.is_child and child.id in self._requested and not self.is_open(child.id)
+            if not (child.is_accounted_for or child.id in self._excused or child.id in self.waived)
+        ]
 
     def unknown_inside(self, outer: bytes) -> list[KnownEffect]:
         """Return the effects inside an effect that have no result and are not running."""

@@ -30,6 +30,7 @@ class EffectSpec:
         is_keyed: Whether it has an idempotency key, so that it may run again after an unknown
             outcome.
         is_atomic: Whether its function changes nothing except through HTTP requests.
+        function: The name of the function, which a `ctx.once` name need not reveal.
         is_for_model: Whether an agent's model receives the result, and can do without it.
     """
 
@@ -39,6 +40,7 @@ class EffectSpec:
     arguments: dict[str, Any]
     is_keyed: bool = False
     is_atomic: bool = False
+    function: str = ""
     is_for_model: bool = False
 
 

@@ -33,6 +33,12 @@ class FollowedEffect(EffectCall):
         shared = self.execution, self.bridge, self.scope.ancestors[0].child(effect.key)
         with suppress(CallFailed):
             await EffectCall(
-                *shared, spec, self._finished, effect=effect, history=self._history, gate=self._gate
+                *shared,
+                spec,
+                self._finished,
+                effect=effect,
+                history=self._history,
+                gate=self._gate,
+                service="",
             ).result()
         return output

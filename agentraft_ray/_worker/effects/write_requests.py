@@ -14,10 +14,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from http import HTTPStatus
 from typing import Any
 
-from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.running_step import assigned, blocked_submitter
+from agentraft_ray.taxonomy import FaultKind
 
 _Method = Callable[..., Any]
 
@@ -40,16 +42,31 @@ class WriteRequests:
 
     Attributes:
         count: The number of requests that were started and not refused.
+        own_count: The number of those requests that no effect inside it has made.
+        was_refused: Whether its latest refused write has received a status other than 429.
+        outage: The outage that has kept that write from being accepted, or None.
     """
 
     def __init__(self) -> None:
-        self.count = 0
+        self.count = self.own_count = 0
+        self.was_refused = False
+        self.outage: Outage | None = None
         self._unobserved = _install_hooks()
 
     @property
     def may_have_succeeded(self) -> bool:
-        """Whether a write was not refused, or a library was imported too late to observe it."""
-        return self.count != 0 or any(package in sys.modules for package in self._unobserved)
+        """Whether a write was not refused, or may not have been observed."""
+        return self.count != 0 or self._is_incomplete
+
+    @property
+    def may_have_own_write(self) -> bool:
+        """Whether `may_have_succeeded` holds even without the effects inside it."""
+        return self.own_count != 0 or self._is_incomplete
+
+    @property
+    def _is_incomplete(self) -> bool:
+        """Whether the function has imported a library, which was too late to observe it."""
+        return any(package in sys.modules for package in self._unobserved)
 
     def observing(self) -> AbstractContextManager[None]:
         """Count the requests that the block makes."""
@@ -73,8 +90,29 @@ def suspend_counting() -> AbstractContextManager[None]:
 def count_writes(change: int) -> None:
     """Add to the number of write requests of the effects in progress."""
     with _lock:
-        for observer in _current_observers():
+        observers = _current_observers()
+        for observer in observers:
             observer.count += change
+        if observers:
+            observers[-1].own_count += change
+
+
+def count_inner_effect() -> None:
+    """Count an effect that has happened as a write of the effects around it.
+
+    It may have made no request, or have been replayed.
+    """
+    with _lock:
+        for observer in _current_observers():
+            observer.count += 1
+
+
+def _uncount(outage: Outage | None) -> None:
+    """Take back a write that was refused, or that `outage` has kept from being accepted."""
+    count_writes(-1)
+    for observer in _current_observers()[-1:]:
+        observer.was_refused = outage is None
+        observer.outage = outage
 
 
 @contextmanager
@@ -85,13 +123,17 @@ def _sending() -> Iterator[None]:
         yield
     except Exception as error:
         if (outage := outage_of(error)) is not None and outage.is_harmless:
-            count_writes(-1)
+            _uncount(outage)
         raise
 
 
 def _uncount_if_refused(status: int) -> None:
-    if is_refusal(status) or status in _METHOD_PRESERVING_REDIRECTS:
+    if status in _METHOD_PRESERVING_REDIRECTS:
         count_writes(-1)
+    elif status == HTTPStatus.TOO_MANY_REQUESTS:
+        _uncount(Outage(FaultKind.RATE_LIMITED, is_harmless=True))
+    elif is_refusal(status):
+        _uncount(None)
 
 
 def _httpx_request(send: _Method) -> _Method:

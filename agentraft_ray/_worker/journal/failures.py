@@ -41,7 +41,6 @@ __all__ = [
     "decode_failure",
     "encode_failure",
     "explicit_causes",
-    "has_lost_reply",
     "inner_paths_of",
     "is_final",
 ]
@@ -122,32 +121,20 @@ def culprit_in(error: BaseException) -> str:
 
 
 def encode_failure(
-    error: BaseException,
-    outage: Outage | None,
-    inner_paths: Sequence[bytes] = (),
-    *,
-    is_lost: bool = False,
+    error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
 ) -> bytes:
     """Encode an exception, its outage, and the paths of the inner calls that caused it.
 
-    The encoding has the exception's class, text, plain attributes and causes. `is_lost` marks the
-    error of an effect whose reply was lost, which a rebuilt exception would no longer show.
+    The encoding has the exception's class, text, plain attributes and causes.
     """
-    lost = {"lost": True} if is_lost else {}
     inner = {"inner": list(inner_paths)} if inner_paths else {}
     return encode_output(
         {
             "error": _describe(error, _MAX_DEPTH),
             "outage": outage and msgspec.to_builtins(outage),
             **inner,
-            **lost,
         }
     )
-
-
-def has_lost_reply(data: bytes) -> bool:
-    """Return the `is_lost` that was passed to `encode_failure`."""
-    return "lost" in decode_output(data)
 
 
 def inner_paths_of(data: bytes) -> tuple[bytes, ...]:

@@ -314,6 +314,20 @@ async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:
     return run_id
 
 
+async def fold_ancestors(logs: RunLogs, parent: str) -> list[RunState]:
+    """Return the state of `parent` and of its ancestors, or of the forks that have replaced them.
+
+    The list ends early if a log is missing.
+    """
+    found = []
+    with contextlib.suppress(RunNotFound, RunExpired):
+        for first in await logs.ancestors(parent):
+            lineage = await _Table(logs, first.run, first.keys_of, first.at).read()
+            active = await _active_run(logs, lineage) if lineage.origins else first.run
+            found.append(await logs.fold(active))
+    return found
+
+
 async def _check_ancestors(logs: RunLogs, child: set[str], parent: str) -> tuple[str, str]:
     """Return the `replaced_by` and `stopped` of a child's `LedgerView` that its ancestors cause.
 
@@ -393,18 +407,20 @@ async def _missing_effects(
         ]
         for record in await CallReader(logs.store, logs.cipher, log.state.run_id).records(new):
             seen.add(_event(record))
-            missing.append(inherit_record(record, log.state.plan, own.state.plan, 0))
+            missing.append(inherit_record(record, log.state, own.state.plan, 0))
     return tuple(missing)
 
 
-def inherit_record(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
+def inherit_record(record: CallRecorded, source: RunState, plan: Plan, at: int) -> CallRecorded:
     """Return a copy of the record of an effect or child run for a run that has another plan.
 
     If `plan` lacks the record's step, the copy is stored under step `at`.
     """
-    step = None if record.lineage == ORPHANED else plan.index_of(source.name(record.step))
+    step = None if record.lineage == ORPHANED else plan.index_of(source.plan.name(record.step))
     # Without a path, the effect counts as performed but is not part of any journal.
     record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
+    if record.kind == "effect" and not record.is_performed and record.id in source.effects:
+        record = replace(record, first_at=source.effects[record.id].first_at)
     if step is None:
         return replace(record, step=at, lineage=ORPHANED)
     return replace(record, step=step)

@@ -11,7 +11,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import fields
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     EffectAnswer,
     EffectRef,
+    OutcomeAnswer,
     Payload,
     RunCost,
     decode_record,
@@ -168,6 +169,7 @@ class StartedEffect(NamedTuple):
         within: The `EffectRef.id` of the effects directly around it or around its runs.
         has_holder: Whether a current step holds it, and each child run on the way to it.
         is_of_other_step: In `dropped_effects`, whether it is up to another step to ask about it.
+        is_received: Whether a step of its own run has received its result.
     """
 
     action: Action
@@ -176,6 +178,7 @@ class StartedEffect(NamedTuple):
     within: tuple[str, ...]
     has_holder: bool = True
     is_of_other_step: bool = False
+    is_received: bool = True
 
     @classmethod
     def of(cls, record: CallRecorded, ref: EffectRef) -> StartedEffect:
@@ -204,17 +207,24 @@ class StartedEffect(NamedTuple):
             has_holder=self.has_holder and child.has_holder,
         )
 
-    def with_answers(self, answers: Iterable[EffectAnswer]) -> StartedEffect:
+    def find_outcome(self, answers: Iterable[EffectAnswer]) -> OutcomeAnswer | None:
+        """Return the first of the answers that settles the effect's latest execution, or None."""
+        for answer in answers:
+            if answer.is_outcome and answer.content == self.record.execution:
+                return cast("OutcomeAnswer", answer.kind)
+        return None
+
+    def with_answers(self, answers: Sequence[EffectAnswer]) -> StartedEffect:
         """Return the effect with the status that the answers about it establish."""
         action = self.action
+        outcome = self.find_outcome(answers) if action.status == "unknown" else None
+        if outcome == "happened":
+            action = dataclasses.replace(action, status="succeeded", error=None)
+        elif outcome is not None:
+            action = dataclasses.replace(action, status="failed")
         for answer in answers:
-            is_resolved = action.status == "unknown" and answer.content == self.record.execution
             if answer.kind == "undone":
                 action = dataclasses.replace(action, status="undone")
-            elif answer.kind == "happened" and is_resolved:
-                action = dataclasses.replace(action, status="succeeded", error=None)
-            elif answer.kind == "absent" and is_resolved:
-                action = dataclasses.replace(action, status="failed")
             elif answer.kind == "continue" and (answer.is_compared or not self.has_holder):
                 action = dataclasses.replace(action, is_kept=True)
         if action.is_kept and action.status == "undone":
@@ -417,7 +427,9 @@ class CallReader:
                 step = state.plan.name(record.step)
                 ref = EffectRef(state.lineage_root, record.id, step, self._run_id, position)
                 has_holder = record.id in state.holders or record.id in state.shown
-                started.append(StartedEffect.of(record, ref)._replace(has_holder=has_holder))
+                is_received = record.is_performed and bool(state.receivers.get(record.id))
+                effect = StartedEffect.of(record, ref)
+                started.append(effect._replace(has_holder=has_holder, is_received=is_received))
         # An effect is in use again if a later call has received it, or if its successor is gone.
         answers = [
             it
