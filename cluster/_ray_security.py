@@ -12,8 +12,9 @@ import tempfile
 from pathlib import Path
 
 from agentraft_ray._util.private_files import private_folder
+from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ensure_private_token", "make_session_private", "warn_if_unprotected"]
+__all__ = ["ensure_private_token", "private_temp_directory", "warn_if_unprotected"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -22,6 +23,9 @@ def ensure_private_token() -> None:
     """Make Ray's default token file private, creating it if a new local Ray would do so.
 
     Ray would create the file readable by all users, who could then run code on the cluster.
+
+    Raises:
+        InvalidConfig: Others can read the file, and its permissions cannot be changed.
     """
     is_supplied = os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH")
     if is_supplied or os.environ.get("RAY_AUTH_MODE", "token").lower() != "token":
@@ -37,16 +41,23 @@ def ensure_private_token() -> None:
         try:
             path.chmod(0o600)
         except OSError as error:
-            _log.warning("Other users may be able to read Ray's token in %s: %s", path, error)
+            raise InvalidConfig(
+                f"Ray's token must be private, because it lets anyone run code, got {path}, which "
+                f"others can read ({error.strerror}). Replace the file, or set RAY_AUTH_TOKEN."
+            ) from None
 
 
-def make_session_private(session: Path) -> None:
-    """Hide the files of a local Ray from other users. Its logs quote the errors of steps.
+def private_temp_directory() -> Path:
+    """Return a directory for the files of a local Ray, whose logs quote the errors of steps.
 
-    Ray makes these directories accessible to everyone, whatever the umask is.
+    Every process of Ray opens that directory to all users, so its parent must be private. The path
+    is short, because it contains Ray's sockets.
+
+    Raises:
+        InvalidConfig: Another user has taken the parent directory.
     """
-    for directory in (session, session / "logs"):
-        directory.chmod(0o700)
+    shared = Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp")  # noqa: S108 - as in Ray
+    return private_folder(shared.absolute() / f"ray-{os.geteuid()}", alone=True) / "ray"
 
 
 @functools.cache

@@ -9,7 +9,6 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import ray
 from ray._private import ray_constants, services
@@ -24,7 +23,7 @@ from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.cluster._ray_security import (
     ensure_private_token,
-    make_session_private,
+    private_temp_directory,
     warn_if_unprotected,
 )
 from agentraft_ray.errors import InvalidConfig
@@ -89,8 +88,8 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
             logging_level="error",
             namespace=names.NAMESPACE,
             _node_ip_address="127.0.0.1",
+            _temp_dir=str(private_temp_directory()),
         )
-    make_session_private(Path(global_worker.node.get_session_dir_path()))
     return True
 
 

@@ -16,7 +16,11 @@ from agentraft_ray._cli.options import open_client, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
-from agentraft_ray.cluster.kubernetes._job_protocol import ScheduledBatch, batch_name
+from agentraft_ray.cluster.kubernetes._job_protocol import (
+    FINAL_EXIT_CODE,
+    ScheduledBatch,
+    batch_name,
+)
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -36,12 +40,18 @@ def job() -> None:
 @click.option("--name", required=True, help="The name of the batch.")
 @_ray_option
 @click.option("--wait-for-decisions", is_flag=True, help="Do not exit while rows wait.")
+@click.option(
+    "--stop-after-effects-of",
+    metavar="CRONJOB",
+    help="Start no new batch if an execution of this CronJob has had effects.",
+)
 @click.argument("arguments", nargs=-1, required=True)
 @store_options
 def run_job(
     name: str,
     ray_url: str,
     wait_for_decisions: bool,
+    stop_after_effects_of: str | None,
     arguments: tuple[str, ...],
     deployment: ClusterSettings,
 ) -> int | None:
@@ -49,6 +59,9 @@ def run_job(
 
     async def run(client: Client) -> int:
         async with _job(client, name, ray_url) as found:
+            cron_job = stop_after_effects_of
+            if cron_job and await found.would_repeat_effects(batch_name(cron_job)):
+                return FINAL_EXIT_CODE
             return await found.run(arguments, wait_for_decisions=wait_for_decisions)
 
     return _execute(deployment, run)

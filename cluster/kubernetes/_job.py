@@ -25,6 +25,7 @@ from agentraft_ray._engine.window import find_undecided_runs
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._display import leftovers
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
@@ -207,6 +208,25 @@ class BatchJob:
                 raise
             return 1
         return {"finished": 0, "waiting": 0, "paused": FINAL_EXIT_CODE}.get(status.state, 1)
+
+    async def would_repeat_effects(self, schedule: str) -> bool:
+        """Report and return whether this is a new batch of a CronJob that has had effects.
+
+        Each execution runs all rows of its input, and knows no effect of the earlier ones.
+        """
+        executions = ScheduledBatch(schedule, created_at=0)
+        names = [status.name for status in await list_batches(self._client)]
+        if self._batch.name in names:
+            return False
+        for name in filter(executions.has_started, names):
+            if (await BatchTable(self._client.logs, name).head()).has_effects:
+                await self._report(
+                    f"The earlier execution {name!r} has had effects, and this one would repeat "
+                    "them for each row that is still in the input. If every execution has new "
+                    "rows, or must act again, set `allow: [repeated_effects]`."
+                )
+                return True
+        return False
 
     async def cancel(self) -> None:
         """Stop the drivers and cancel the unfinished rows, even if Ray is unavailable."""

@@ -25,7 +25,7 @@ __all__ = [
 ]
 
 FINAL_EXIT_CODE = 4
-"""The exit code for a paused batch.
+"""The exit code for a paused batch, and for a batch that must not start.
 
 A `podFailurePolicy` must fail the Job on this code, because a restart would resume the batch.
 """
@@ -98,7 +98,12 @@ def batch_name(name: str, uid: str = "") -> str:
 
 
 def job_command(
-    *, name: str, ray_url: str, arguments: Sequence[str], wait_for_decisions: bool
+    *,
+    name: str,
+    ray_url: str,
+    arguments: Sequence[str],
+    wait_for_decisions: bool,
+    stop_after_effects_of: str = "",
 ) -> list[str]:
     """Return the command of a Job's container.
 
@@ -108,9 +113,13 @@ def job_command(
         arguments: The arguments of `agentraft batch run`, without `--name` and `--cluster`.
         wait_for_decisions: Whether the Job stays active while rows wait for a human. Otherwise it
             completes, so that it does not hold back the next Job of a schedule.
+        stop_after_effects_of: The name of a CronJob. The batch does not start if an earlier
+            execution of that CronJob has had effects.
     """
-    wait = ["--wait-for-decisions"] if wait_for_decisions else []
-    return [*_command("run-job", [name], ray_url), *wait, "--", *arguments]
+    options = ["--wait-for-decisions"] if wait_for_decisions else []
+    if stop_after_effects_of:
+        options += ["--stop-after-effects-of", stop_after_effects_of]
+    return [*_command("run-job", [name], ray_url), *options, "--", *arguments]
 
 
 def cancel_command(

@@ -136,6 +136,7 @@ def render_cancel_job(
 
 def _batch_pod(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> dict[str, Any]:
     is_scheduled = batch.spec.schedule is not None
+    may_repeat = "repeated_effects" in (batch.spec.allow or ())
     # Both names stay the same when the Job is retried, so that a retry continues the batch.
     name = "$(JOB_NAME)" if is_scheduled else batch_name(batch.name, batch.metadata.uid)
     variables: Variables = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": ray_token_key(cluster)}
@@ -147,6 +148,7 @@ def _batch_pod(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> dict[str, An
         ray_url=dashboard_url(cluster),
         arguments=_arguments(batch.spec, name),
         wait_for_decisions=not is_scheduled,
+        stop_after_effects_of=batch.name if is_scheduled and not may_repeat else "",
     )
     job_name = {"fieldRef": {"fieldPath": "metadata.labels['batch.kubernetes.io/job-name']"}}
     container["env"].append({"name": "JOB_NAME", "valueFrom": job_name})

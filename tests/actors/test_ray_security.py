@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
+from agentraft_ray.errors import InvalidConfig
 
 
 @pytest.fixture
@@ -25,6 +27,16 @@ def test_token_file_is_private_and_keeps_its_value(token: Path) -> None:
     ensure_private_token()
     assert (token.read_text(), token.stat().st_mode & 0o777) == (value, 0o600)
     assert list(token.parent.iterdir()) == [token]
+
+
+def test_public_token_that_cannot_be_protected_is_rejected(
+    token: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ensure_private_token()
+    token.chmod(0o644)
+    monkeypatch.setattr(Path, "chmod", Mock(side_effect=OSError(30, "Read-only file system")))
+    with pytest.raises(InvalidConfig, match="Ray's token must be private"):
+        ensure_private_token()
 
 
 @pytest.mark.parametrize("name", ["RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"])

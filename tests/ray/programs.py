@@ -267,6 +267,15 @@ def with_secrets() -> None:
     emit(**left_of(pids, before), address=address)
 
 
+def with_error(directory: str) -> None:
+    """Print whether others can read each log of a local Ray that quotes a step's error."""
+    step = Step("age", lambda ctx: int(ctx.task.goal), max_retries=0)
+    with Cluster.launch(num_cpus=2, metrics=False, directory=f"{directory}/store") as cluster:
+        wrap(step, cluster=cluster).run_sync(Task("patient 4711"))
+    logs = [path for path in Path(directory).rglob("*.err") if b"patient 4711" in path.read_bytes()]
+    emit(is_public=[all(it.stat().st_mode & 0o005 for it in (log, *log.parents)) for log in logs])
+
+
 def nowhere() -> None:
     """Try to join Ray clusters that do not exist, and report the errors."""
     for address in ("127.0.0.1:1", "no address"):

@@ -82,6 +82,14 @@ def test_closed_cluster_leaves_no_process_thread_or_socket(
     assert after_hanging["servers"] == []
 
 
+def test_other_users_cannot_read_the_logs_of_a_local_ray(
+    short_directory: Path, environment: dict[str, str]
+) -> None:
+    short_directory.chmod(0o755)
+    env = alone(environment) | {"RAY_TMPDIR": str(short_directory)}
+    assert run_program("with_error", str(short_directory), env=env) == [{"is_public": [False]}]
+
+
 def test_launch_rejects_name_that_is_in_use(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(
         InvalidConfig,

@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from agentraft_ray._serving.addresses import publish, resolve
+from agentraft_ray._serving.addresses import is_hub_id, publish, resolve
 from agentraft_ray._serving.addresses.stores import open_store
 from agentraft_ray._serving.model_files import adapter_path, servable_path
 from agentraft_ray._util import object_stores
@@ -288,3 +288,16 @@ def test_interrupted_download_does_not_hide_that_the_hub_is_down(
     ):
         served(verifier)
     assert not outage_of(raised.value).needs_operator
+
+
+@pytest.mark.parametrize("address", ["models/judge", "judges-of-acme/judge"])
+def test_missing_folder_is_not_looked_up_on_the_hub(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("judges-of-acme", "jobs"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "agentraft.toml").touch()
+    monkeypatch.chdir(tmp_path / "jobs")
+    with pytest.raises(InvalidConfig, match="must be an existing folder"):
+        resolve(address)
+    assert is_hub_id(address, revision="main")

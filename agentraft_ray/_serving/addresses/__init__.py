@@ -62,8 +62,7 @@ def resolve(address: str | os.PathLike[str], revision: str = "") -> ModelVersion
     if not path.is_dir() and folder_address(text) != text:
         raise InvalidConfig(
             f"model must be an existing folder, got {path.absolute()}. To use the Hugging Face "
-            f"model {text} instead, name it as text, with a revision or in a working directory "
-            f"without the folder {path.parent}."
+            f"model {text} instead, name it as text, with a revision such as 'main'."
         )
     if not path.is_dir():
         raise InvalidConfig(

@@ -13,6 +13,8 @@ from types import ModuleType
 from agentraft_ray._serving.addresses.folders import FolderVersion, cache_home, hash_file
 from agentraft_ray._serving.addresses.version import ModelVersion
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.script_location import script_directory
+from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 
@@ -21,18 +23,27 @@ __all__ = ["folder_address", "is_hub_id", "resolve_on_hub"]
 _TIMEOUT_S = 30.0
 _CONFIGS = ("config.json", "adapter_config.json")
 _HUB_ID = re.compile(r"\w[\w.-]*/[\w.-]+")
+# Usual names of folders, which mean a folder even on a machine that lacks it.
+_FOLDER_NAME = re.compile(
+    r"(?:adapter|artifact|checkpoint|judge|lora|model|output|result|run|verifier|weight)s?"
+    r"|build|data|dist|out|tmp|trained"
+)
 
 
 def is_hub_id(address: str | os.PathLike[str], revision: str = "") -> bool:
     """Return whether an address is a text of the form owner/name that means no folder.
 
     Anyone can publish under the name of a missing folder. A path object therefore always means a
-    folder. So does a text whose first part is a folder, unless it comes with a revision.
+    folder. So does a text without a revision, if its first part is a usual name of a folder, or is
+    a folder in the working directory, in the project or beside the script.
     """
     if not isinstance(address, str) or not _HUB_ID.fullmatch(address):
         return False
-    folder = Path(address) if revision else Path(address).parent
-    return not folder.is_dir()
+    if revision:
+        return not Path(address).is_dir()
+    owner = address.partition("/")[0]
+    places = filter(None, [Path(), project_directory(), script_directory()])
+    return not _FOLDER_NAME.fullmatch(owner) and not any((it / owner).is_dir() for it in places)
 
 
 def folder_address(folder: str | os.PathLike[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Sequence
 from decimal import Decimal, InvalidOperation
 
@@ -12,6 +13,7 @@ from agentraft_ray.batch._reading.dropped_columns import read_stored_tasks
 from agentraft_ray.batch._reading.input import InputRow, comparable
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.errors import ArchiveFileMissing
 
 __all__ = ["has_changed_ids"]
 
@@ -35,8 +37,9 @@ async def has_changed_ids(
         entries: Sequence[Entry] = await table.read_available(lost[start : start + CHUNK_ROWS])
         ids.update(_normalize(str(entry.id)) for entry in entries)
         if compares_content:
-            tasks = await read_stored_tasks(logs, table, entries)
-            contents.update(_digest_others(task, id_column) for task in tasks.values())
+            with contextlib.suppress(ArchiveFileMissing):  # New rows can start without the archive.
+                tasks = await read_stored_tasks(logs, table, entries)
+                contents.update(_digest_others(task, id_column) for task in tasks.values())
     contents.discard(None)
     async for rows in added:
         suspects = [

@@ -50,7 +50,6 @@ __all__ = [
     "expiry_of",
     "new_name",
     "open_dataset",
-    "time_of",
 ]
 
 T = TypeVar("T")
@@ -137,11 +136,6 @@ def new_name(finished_us: int, expires_s: int) -> str:
     """Return a unique file name from the first run's finish time and the file's expiry time."""
     finished = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(finished_us // 1_000_000))
     return f"{finished}-{expires_s}-{secrets.token_hex(4)}-v{FORMAT}"
-
-
-def time_of(name: str) -> str:
-    """Return the time at which a file's first run finished, as text that sorts by time."""
-    return name.partition("-")[0]
 
 
 def expiry_of(name: str) -> int:
@@ -295,6 +289,18 @@ class ArchiveFiles:
             if _NAME.fullmatch(name):
                 sizes[name] += file.size
         return sizes
+
+    def sort_keys(self) -> dict[str, tuple[str, float]]:
+        """Return a key for each file that sorts older files first, by the file's name.
+
+        An erasure changes the modification time, so that time only orders the files of one second.
+        """
+        keys = {}
+        for file in self.location.files(self.folder):
+            name = file.name.rpartition("/")[2].removesuffix(".parquet")
+            if _NAME.fullmatch(name):
+                keys[name] = (name.partition("-")[0], file.modified_s)
+        return keys
 
     def list_marked(self) -> set[str]:
         """Return the names of the files that are marked as superseded."""

@@ -24,7 +24,6 @@ from agentraft_ray.checkpoint._archive.files import (
     PageContent,
     PageRow,
     expiry_of,
-    time_of,
 )
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
 from agentraft_ray.checkpoint._pages import PAGE_ROWS, PageId
@@ -379,13 +378,13 @@ class ArchivedRuns:
         if files is None or (default is not None and files.location.url == default.location.url):
             return False
         # A file is registered before it is written, so the catalog is read after the listing.
-        names = await self.run(files.names)
+        keys = await self.run(files.sort_keys)
         survey = await self.catalog.survey()
         known = {file.name for file in survey.files}
         # The files of an earlier store at this location say nothing about this store.
-        first = min(map(time_of, known), default="")
-        for name in names - known:
-            is_later = time_of(name) >= first and expiry_of(name) > survey.now_s
+        first = min((keys[name] for name in known & keys.keys()), default=None)
+        for name in keys.keys() - known:
+            is_later = first is not None and keys[name] >= first and expiry_of(name) > survey.now_s
             # This store may have deleted the file since the listing.
             if is_later and await self.run(self.has_file, name):
                 return True

@@ -8,11 +8,12 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from agentraft_ray import Step, StepContext
 from agentraft_ray._cli.kubernetes_job import job as job_program
@@ -25,7 +26,7 @@ from agentraft_ray.cluster.kubernetes._job_protocol import (
     cancel_command,
     last_report,
 )
-from agentraft_ray.cluster.kubernetes._render import render_cancel_job
+from agentraft_ray.cluster.kubernetes._render import render_batch, render_cancel_job
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.cluster.kubernetes import rendered
 from tests.ports import free_port
@@ -153,3 +154,37 @@ async def test_cancel_job_finds_executions_whose_jobs_are_deleted(
         process = await asyncio.create_subprocess_exec(sys.executable, *command[1:])
         assert await process.wait() == 0
         assert [batch.name for batch in batches if (await batch.status()).cancelled] == executions
+
+
+@pytest.mark.parametrize(
+    ("has_effects", "allow", "is_stopped"),
+    [(True, None, True), (True, ["repeated_effects"], False), (False, None, False)],
+)
+def test_schedule_does_not_repeat_effects_unless_it_is_allowed(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    has_effects: bool,
+    allow: list[str] | None,
+    is_stopped: bool,
+) -> None:
+    async def work(ctx: StepContext) -> str:
+        return await ctx.once("pay", str, 7) if has_effects else "read"
+
+    monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path))
+    monkeypatch.setattr(BatchJob, "run", AsyncMock(return_value=0))
+    minute = int(time.time()) // 60
+    batch = rendered.batch("nightly", schedule="*/5 * * * *", allow=allow)
+    [cron_job] = render_batch(batch, rendered.cluster())
+    pod = cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    command = pod["containers"][0]["command"]
+
+    def start(at: int) -> Result:
+        words = [word.replace("$(JOB_NAME)", f"nightly-{at}") for word in command[4:]]
+        return CliRunner().invoke(job_program, words, catch_exceptions=False, standalone_mode=False)
+
+    with coordinator_of(Step("work", work), store="embedded") as coordinator:
+        coordinator.batch(tickets(1), name=f"nightly-{minute - 5}", goal="Pay").run()
+    assert start(minute - 5).return_value == 0, "a retried Job continues its batch"
+    result = start(minute)
+    assert result.return_value == (FINAL_EXIT_CODE if is_stopped else 0)
+    assert ("allow: [repeated_effects]" in result.stdout) == is_stopped
