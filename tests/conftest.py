@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from tests import loopback
 from tests.s3_server import BUCKET, running_s3
 
 # Use HYPOTHESIS_PROFILE=thorough for a long search.
@@ -77,6 +78,14 @@ SEPARATE_PATHS = (
     "tests/cluster/kubernetes/live",
     "tests/evaluation/training/with_torch",
     "tests/examples/dojo",
+    "tests/model_servers",
+    "tests/release",
+    "tests/vllm",
+)
+
+# These tests download models or packages. All others run without a network.
+NETWORK_PATHS = (
+    "tests/evaluation/training/with_torch",
     "tests/model_servers",
     "tests/release",
     "tests/vllm",
@@ -148,8 +157,18 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
         return (yield)
 
 
+def pytest_report_header() -> str:
+    """Show whether the tests can reach other machines."""
+    return f"network: {'only loopback' if loopback.has_only_loopback() else 'not isolated'}"
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Select the fast tier if neither paths nor markers are given."""
+    """Leave the network, and select the fast tier if neither paths nor markers are given."""
+    paths = [(config.invocation_params.dir / name).resolve() for name in config.args]
+    folders = [config.rootpath / name for name in NETWORK_PATHS]
+    if not any(path.is_relative_to(folder) for path in paths for folder in folders):
+        loopback.isolate()
     if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.option.markexpr:
         config.option.markexpr = "not slow"
 
