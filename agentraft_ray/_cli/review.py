@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
@@ -56,6 +57,7 @@ from agentraft_ray.client import (
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_pending
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES, ReviewOrder
+from agentraft_ray.errors import WaitEnded
 
 __all__ = ["review"]
 
@@ -321,19 +323,30 @@ async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
     metavar="ID",
     help="For same and undone: the effect that you mean, if the question lists several.",
 )
+@click.option(
+    "--all",
+    "is_for_all",
+    is_flag=True,
+    help="For an unknown outcome: give this answer to all questions with the same cause.",
+)
 @_decision_options
 @_in_store
-async def answer(client: Client, printer: Printer, **options: Any) -> list[str]:
+async def answer(client: Client, printer: Printer, is_for_all: bool, **options: Any) -> list[str]:
     """Answer a question.
 
     \b
     Examples:
       agentraft review answer ITEM yes
+      agentraft review answer ITEM no --all
       agentraft review answer ITEM undone --effect ID
     """  # noqa: D301
     if not options["value"]:
         raise click.UsageError("answer requires a VALUE.")
-    return await _decide(client, printer, "answer", **options)
+    if not is_for_all:
+        return await _decide(client, printer, "answer", **options)
+    if options.pop("effects"):
+        raise click.UsageError("--all and --effect exclude each other.")
+    return await _answer_all(client, printer, **options)
 
 
 @review.command()
@@ -486,6 +499,20 @@ async def _decide(
     return [named]
 
 
+async def _answer_all(
+    client: Client, printer: Printer, *, item: str, value: str, step: str | None, by: str, note: str
+) -> list[str]:
+    named = await _item_named(client, item, step, "answer")
+    answered = []
+    for wait in await client.reviews.with_same_cause(*parse_item_id(named)):
+        decision = Decision(wait.run_id, wait.id, "answer", value, by=by, note=note, is_bulk=True)
+        with contextlib.suppress(WaitEnded):  # Another reviewer was faster.
+            await client.decide(decision)
+            answered.append(item_id(wait))
+    printer.result({"decided": answered}, f"Answered {format_count(len(answered), 'question')}.")
+    return answered
+
+
 async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None:
     """Continue the decided runs, or print how to continue them."""
     from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
@@ -590,7 +617,8 @@ def _print_item(item: ReviewItem) -> None:
         _section("options", table_text(wait.meanings.items()))
     else:
         _section("error" if wait.about == "failure" else "question", wait.question)
-        _section("options", "\n".join(wait.options))
+        _section("options", "" if wait.meanings else "\n".join(wait.options))
+        _section("cause (answer --all covers every question with it)", wait.culprit)
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
     names = ", ".join(step.name for step in item.earlier_steps)
     _section("earlier steps (reject --blame STEP --note TEXT)", names)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import dispatch, new_checks, send_back, verification
+from agentraft_ray._protocol import calls, dispatch, new_checks, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import BlameTarget
 from agentraft_ray._protocol.command_types import (
@@ -88,6 +88,8 @@ def _decide(run: Run, wait: OpenWait, command: Approve | Deny | Pick | Edit | An
         _take(run, command, True, wait)
         if attempt is not None:
             dispatch.on_question_answered(run, attempt)
+        for other in calls.withdraw_outdated_questions(run) if wait.question.execution else ():
+            dispatch.on_question_answered(run, other)
     elif command.is_deferred or attempt is None or attempt.phase is not _PHASES.get(wait.about):
         _take(run, command, False, wait)
         # A batch that runs a row again cancels its waiting run without resuming it.

@@ -164,17 +164,18 @@ def unknown_effect_question(
     lines = [
         f"{summary} Has it happened?",
         f"Call: {describe_call(call)}",
-        *(f"{option}: {text}" for option, text in meanings(list(OUTCOMES), 0).items()),
         _FEWER_QUESTIONS,
+        *(f"{option}: {text}" for option, text in meanings(list(OUTCOMES), 0).items()),
     ]
-    cause = record.error.fields.get("cause", "an error") if record.error else "an interruption"
+    # Without an error, the function was cut off by a crash, a timeout or a question inside it.
+    culprit = record.error.fields.get("culprit", "an error") if record.error else "an interruption"
     return Question(
         "\n".join(lines),
         tuple(OUTCOMES),
         cause="unknown_effect",
         unknown_effect=ref,
         execution=record.execution,
-        culprit=f"unknown outcome after {cause}",
+        culprit=f"unknown outcome, {culprit}",
     )
 
 

@@ -15,6 +15,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._log.wait_index import (
+    batch_of,
     cursor_of,
     list_names,
     parse_cursor,
@@ -28,7 +29,7 @@ from agentraft_ray.client._review_items import (
     review_item,
     scored_cursor,
 )
-from agentraft_ray.client._views import WaitView
+from agentraft_ray.client._views import WaitView, wait_view
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,
@@ -246,6 +247,42 @@ class ReviewInbox:
         """
         run = await RunDecisions.read(self._logs, run_id)
         return await review_item(self._logs, run.state, run.wait(wait_id), max_chars)
+
+    async def with_same_cause(self, run_id: str, wait_id: str) -> list[WaitView]:
+        """Return a question whether an effect has happened, and the others with its cause.
+
+        They belong to the same pipeline, batch and step, and have the same `WaitView.culprit`.
+        An outage need not have treated all calls alike, so check each of them in the service's
+        records before you give them one answer.
+
+        Args:
+            run_id: The id of the waiting run.
+            wait_id: The id of the wait.
+
+        Raises:
+            WaitEnded: The wait has ended or has been decided.
+            InvalidConfig: The wait is not such a question.
+        """
+        run = await RunDecisions.read(self._logs, run_id)
+        own = wait_view(run.state, run.wait(wait_id))
+        if not own.culprit:
+            raise InvalidConfig(
+                "the item must ask whether an effect has happened, got one with the cause "
+                f"{own.cause!r}. Decide it singly."
+            )
+        batch = batch_of(run_id)
+        wanted = ReviewFilter([own.cause], batch, [run.state.plan.spec.name])
+        waits = [entry.wait async for entry in self.entries(wanted)]
+        return [
+            own,
+            *(
+                wait
+                for wait in waits
+                if (wait.culprit, wait.step, batch_of(wait.run_id))
+                == (own.culprit, own.step, batch)
+                if wait.id != own.id
+            ),
+        ]
 
     async def undo(self, run_id: str, wait_id: str, *, by: str = "") -> None:
         """Withdraw a decision within its `Decision.undo_s`, so that the item waits again.

@@ -15,7 +15,7 @@ from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
+from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage, WaitView
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES, ReviewOrder
@@ -162,6 +162,16 @@ async def get_wait(
     )
     check_pipeline_access(principal, item.pipeline)
     return await _with_form(services.client.logs, item, principal)
+
+
+@review_router.get("/{run_id}/{wait_id}/same-cause", response_model=list[WaitView])
+async def list_same_cause(
+    run_id: RunPath, wait_id: _WaitPath, services: Serving, principal: Reader, _: HeavySlot
+) -> list[WaitView]:
+    """List a question whether an effect has happened, and the others with its cause."""
+    run = await RunDecisions.read(services.client.logs, run_id)
+    check_pipeline_access(principal, run.state.plan.spec.name)
+    return await services.client.reviews.with_same_cause(run_id, wait_id)
 
 
 @review_router.post("/{run_id}/{wait_id}/claim", response_model=ClaimState)

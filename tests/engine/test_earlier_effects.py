@@ -231,6 +231,21 @@ async def test_each_reworded_call_of_a_loop_is_compared_with_its_own_predecessor
     assert (result.output, bank.paid) == ("R-3 R-2 R-1", [1, 2, 3])
 
 
+async def test_failed_run_with_an_unknown_outcome_cannot_be_corrected() -> None:
+    async def pay(ctx: StepContext) -> None:
+        async def refund() -> None:
+            ctx.host.expire()
+            await asyncio.sleep(0.05)
+            raise KeyError("the response")
+
+        await ctx.once("refund", refund)
+
+    async with coordinator_for(Step("pay", pay, max_retries=0, timeout_s=60)) as coordinator:
+        assert (await coordinator.run(TASK)).status == "failed"
+        with pytest.raises(AgentRaftError, match="outcome is unknown"):
+            await coordinator.correct("r", "R-1")
+
+
 @pytest.mark.parametrize("route", ["declared", "once"])
 @pytest.mark.parametrize(
     ("answers", "output"),
@@ -243,10 +258,9 @@ async def test_unknown_outcome_is_resolved_first(
     bank.errors.append(KeyError("the response"))
     async with coordinator_for(bank.step(route, 1000), store=store) as coordinator:
         await coordinator.run(TASK)
+        await coordinator.cancel("r")
         with pytest.raises(InvalidConfig, match="must be resolved first"):
             await coordinator.retry("r", undone=["pay"])
-        with pytest.raises(AgentRaftError, match="outcome is unknown"):
-            await coordinator.correct("r", "R-1")
     async with coordinator_for(bank.step(route, 100), store=store) as coordinator:
         await coordinator.retry("r")
         result = await answer(coordinator, *answers)
@@ -290,7 +304,6 @@ async def test_confirmed_effect_needs_a_result_of_its_type(
     step = Step("pay", lambda ctx: [repr(ctx.once("refund", refund)), "sent"])
     async with coordinator_for(step) as coordinator:
         await coordinator.run(TASK)
-        await coordinator.retry("r")
         assert (await answer(coordinator, "yes", *answers)).output == [output, "sent"]
 
 

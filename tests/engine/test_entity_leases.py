@@ -154,7 +154,8 @@ async def test_unknown_effect_holds_entity_until_release() -> None:
     shop = Shop()
     shop.before_paying.append(raising(ValueError("unreadable response")))
     async with shop.open() as coordinator:
-        assert (await coordinator.run(ticket("first"))).output == "no receipt"
+        assert (await coordinator.run(ticket("first"))).status == "waiting"
+        await coordinator.cancel("first")
         await coordinator.client.prune()
         assert (await coordinator.run(ticket("other", "B"))).output == "paid"
         assert_waits_for(await coordinator.run(ticket("second")), "first")
@@ -208,8 +209,8 @@ async def test_own_unknown_effect_needs_an_answer() -> None:
 
     async with shop.open(twice) as coordinator:
         [wait] = (await coordinator.run(ticket("first"))).waits
-        assert (wait.kind, shop.paid) == ("answer", {"B": 5})
-        await coordinator.answer("first", "no")
+        assert (wait.kind, shop.paid) == ("answer", {})
+        await coordinator.answer("first", "error")
         assert (await coordinator.resume("first")).output == "paid"
 
 
@@ -398,6 +399,8 @@ async def test_batch_continues_after_release() -> None:
     async with shop.open() as coordinator:
         batch = coordinator.batch([ticket(f"t{n}", amount=30) for n in range(8)], name="tickets")
         await batch.aio.run()
+        [asking] = [it for it in await batch.aio.rows() if "Has it happened?" in str(it)]
+        await coordinator.cancel(asking.run_id)
         waiting = await shop.store.open_runs()
         assert (len(waiting), shop.paid) == (7, {})
         await coordinator.release(waiting[0])
@@ -478,7 +481,7 @@ async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
     async def step(ctx: StepContext) -> list[str | None]:
         return [await shop.support(ctx), await shop.support(ctx)]
 
-    shop.before_paying.append(pay_and_fail)
+    shop.before_paying += [pay_and_fail, raising(KeyError("receipt"))]
     async with shop.open(step) as coordinator:
         result = await coordinator.run(ticket("a", keyed=True))
         assert "Has it happened?" in str(result.waiting_for)
@@ -508,13 +511,14 @@ async def test_confirmed_effect_frees_the_entities_inside_it(
         assert_waits_for(await second.run(ticket("waiter")), run_id)
         if in_fork:
             await first.resume(run_id := await first.fork(run_id, "support"))
-        elif error is KeyError:  # After a lost reply, the run is already waiting.
-            await first.retry(run_id)
         for answer in ("yes", "paid"):
             await first.answer(run_id, answer)
             result = await first.resume(run_id)
+            if not in_fork and answer == "yes":  # The inner effect has asked before the outer.
+                await first.answer(run_id, answer)
+                await first.resume(run_id)
         assert (await second.resume("waiter")).output == "paid"
-        for _ in range(2 if error is TimeoutError else 0):  # The inner replies are still lost.
+        if in_fork:  # The outer effect has asked first.
             await first.answer(run_id, "yes")
             result = await first.resume(run_id)
         assert result.success

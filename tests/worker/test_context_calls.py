@@ -567,19 +567,14 @@ async def test_effect_is_repeated_after_outage_but_not_after_error() -> None:
         return "paid"
 
     async def agent(ctx: StepContext) -> str:
-        try:
-            return str(await ctx.once("pay", pay, ctx.task.inputs["name"]))
-        except CallFailed:
-            if ctx.task.inputs["name"] == "away":
-                return str(await ctx.once("pay", pay, "away"))
-            raise
+        return str(await ctx.once("pay", pay, ctx.task.inputs["name"], atomic=True))
 
     assert (
         await Tools().coordinator(Step("agent", agent)).run(Task("t", {"name": "away"}))
     ).output == "paid"
     tried.clear()
     result = await Tools().coordinator(Step("agent", agent)).run(Task("t", {"name": "broken"}))
-    assert result.status == "failed"
+    assert result.status == "waiting"
     assert tried == ["broken"]
 
 

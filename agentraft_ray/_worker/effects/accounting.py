@@ -142,13 +142,14 @@ class Accounting:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
         await self._history.await_stops(self._scope.path)
         await self._history.refresh_if_stale()
-        if (
+        is_needed = (
             await self._find_unaccounted()
             or await self._find_undecided()
             or await self._find_unsettled()
-        ):
-            return True
+        )
         await self._release_entities()
+        if is_needed:
+            return True
         for check in self._history.preconditions:
             await check(self._scope)
         await self._execution.ask_about_skipped_answers(self._scope)
@@ -220,7 +221,6 @@ class Accounting:
         await self._history.prepare_to_return()
         while await self._ask():
             pass
-        await self._release_entities()
         await self._history.drop_unrequested()
 
     async def settle_child(self, child_id: bytes) -> None:
@@ -403,11 +403,10 @@ class Accounting:
     async def _ask(self) -> bool:
         """Ask the next question, or return False if none is left."""
         await self._stop_dropped_children()
-        if not (effects := await self._find_undecided()):
-            unsettled = await self._find_unsettled()
-            if unsettled:
-                await self._resolve(unsettled[0])
-            return bool(unsettled)
+        effects = await self._find_undecided() or (await self._find_unsettled())[:1]
+        await self._release_entities()
+        if not effects:
+            return False
         counterpart = self._counterpart(effects)
         effects = [counterpart] if counterpart else effects[:MAX_LISTED_EFFECTS]
         for effect in effects:

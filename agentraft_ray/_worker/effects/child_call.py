@@ -122,7 +122,7 @@ class ChildCall(StepCall):
             raise
         finally:
             history.open_children.pop(self.scope, None)
-            history.note_return(self.scope.path, has_result=bool(outcome and not outcome.error))
+            history.note_return(self.scope, has_result=bool(outcome and not outcome.error))
         return outcome
 
     async def _stop(self) -> None:
@@ -323,7 +323,7 @@ class ChildCall(StepCall):
             self.id = predecessor.id
             self._replaces = True
             self.execution.forget(history.known[self.id].path)
-        history.note_request(self.id, path)
+        history.note_request(self.id, self.scope)
         known = history.known.get(self.id)
         return None if known is None else await self.execution.read(known.position)
 

@@ -148,9 +148,9 @@ class EffectCall(StepCall):
             raise
         finally:
             if outcome is None:
-                self._history.note_abandoned(self.scope.path)
+                self._history.note_abandoned(self.scope)
             else:
-                self._history.note_return(self.scope.path, has_result=outcome.error is None)
+                self._history.note_return(self.scope, has_result=outcome.error is None)
             if outcome is None or outcome.error is not None:
                 self._history.ids.release(self.scope.path)
             if not self._is_executing:  # Otherwise the effect continues without its caller.
@@ -161,6 +161,8 @@ class EffectCall(StepCall):
 
     async def _try(self) -> CallOutcome | None:
         """Return the call's outcome, or None after a wait or a change by another call."""
+        if self.scope.is_orphaned:  # The step may already have acted in its place.
+            raise asyncio.CancelledError
         ledger = await self._enter()
 
         # Find the receipt.
@@ -320,7 +322,7 @@ class EffectCall(StepCall):
         history = self._history
         name = self.spec.name
         if record is None or record.arguments == self.spec.arguments:
-            history.note_request(self.id, self.scope.path)
+            history.note_request(self.id, self.scope)
             return True
         await history.refresh()
         # A call with another name may have received the effect. A human then compares the calls.
@@ -356,7 +358,7 @@ class EffectCall(StepCall):
         # An equal `ctx.once` accounts for the effect, even if the step cancels this wait.
         known = self._history.known.get(self.id)
         if known and (await self.execution.read(known.position)).arguments == self.spec.arguments:
-            self._history.note_request(self.id, self.scope.path)
+            self._history.note_request(self.id, self.scope)
         is_ours = self.id in self._history.started
         await self.execution.wait_for_others(self.scope, POLL_S, is_ours=is_ours)
 
@@ -444,7 +446,7 @@ class EffectCall(StepCall):
         if position >= 0:
             record = await execution.read(position)
             self._bind_id_and_key(same.key)
-            history.note_request(same.key, self.scope.path)
+            history.note_request(same.key, self.scope)
         else:
             [record] = await execution.use_logs(
                 lambda logs: CallReader(logs.store, logs.cipher, same.run_id).records(
@@ -532,6 +534,10 @@ class EffectCall(StepCall):
 
     # --- one execution ---
 
+    @property
+    def _is_abandoned(self) -> bool:
+        return self._is_cancelled or self.scope.is_orphaned
+
     async def _run_shielded(
         self, ledger: LedgerView, position: int, check: GuardCheck | None, *, is_resumed: bool
     ) -> CallOutcome | None:
@@ -587,7 +593,7 @@ class EffectCall(StepCall):
         may_run = await history.is_current(ledger) and await lease.start()
         if may_run and disproves and self.id not in history.known:
             await history.refresh()  # The step has taken over the effects inside this one.
-        if not may_run or self._is_cancelled or execution.is_closed:
+        if not may_run or self._is_abandoned or execution.is_closed:
             await lease.end("leave" if is_resumed else "withdraw")
             await execution.write(self._end("interrupted" if is_resumed else "void", kept))
             return None
@@ -612,7 +618,7 @@ class EffectCall(StepCall):
             await lease.end("resolve" if end.stage == "ended" else "leave")
         history.note_end(end)
         is_unknown = end.stage == "interrupted"
-        if is_unknown or outcome.outage is not None or self._is_cancelled:
+        if is_unknown or outcome.outage is not None or self._is_abandoned:
             await execution.write(end)
             return None if outcome.outage is None else outcome
         self._is_delivering = True
@@ -724,13 +730,14 @@ class EffectCall(StepCall):
         assert outcome.error is not None
         if self._failure is None:
             return outcome._replace(error=replace(outcome.error, message=str(error)))
-        fields = {**outcome.error.fields, "cause": describe_cause(error, self._failure.outage)}
+        culprit = f"{self._effect.function}: {describe_cause(error, self._failure.outage)}"
+        fields = {**outcome.error.fields, "culprit": culprit}
         return outcome._replace(error=replace(outcome.error, fields=fields))
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
-        if outcome.error is None:
-            count_inner_effect()
-        elif outcome.error.kind == ActionBlocked.__name__:
+        is_result_lost = isinstance(outcome.cause, EffectResultLost)
+        count_inner_effect(has_happened=outcome.error is None or is_result_lost)
+        if outcome.error is not None and outcome.error.kind == ActionBlocked.__name__:
             self._gate.blocked += (self.spec.arguments,)
         if not outcome.is_repeat:
             return super()._unwrap(outcome)

@@ -76,7 +76,7 @@ class EffectHistory:
         self.execution = execution
         self._requested: set[bytes] = set()
         self._received: set[bytes] = set()  # those whose result has reached the step's code
-        self._open_calls: dict[bytes, bytes] = {}  # the ids that calls in progress request, by path
+        self._open_calls: dict[Scope, bytes] = {}  # the ids that calls in progress have requested
         self._excused: set[bytes] = set()  # shown to a model, or in need of no answer
         self._succeeded: set[bytes] = set()
         self._shown: set[bytes] = set()
@@ -222,27 +222,27 @@ class EffectHistory:
             await self.execution.wait_while_active(belongs_to_another_call)
         effect_id = ids.find(effect, scope, is_nested=is_nested)
         if effect.kind != "named":
-            self.note_request(effect_id, path)
+            self.note_request(effect_id, scope)
         return effect_id
 
-    def note_request(self, effect_id: bytes, path: bytes) -> None:
-        """Note that the call at `path` has requested an effect or child run."""
+    def note_request(self, effect_id: bytes, scope: Scope) -> None:
+        """Note that a call has requested an effect or child run."""
         self._requested.add(effect_id)
-        self._open_calls[path] = effect_id
-        self.ids.reserve(effect_id, path)
+        self._open_calls[scope] = effect_id
+        self.ids.reserve(effect_id, scope.path)
 
-    def note_return(self, path: bytes, *, has_result: bool) -> None:
-        """Note that the call at `path` has ended with a result or an error."""
-        effect_id = self._open_calls.pop(path, None)
+    def note_return(self, scope: Scope, *, has_result: bool) -> None:
+        """Note that a call has ended with a result or an error."""
+        effect_id = self._open_calls.pop(scope, None)
         if effect_id is not None and has_result:
             self._received.add(effect_id)
 
-    def note_abandoned(self, path: bytes) -> None:
-        """Note that the call of an effect has ended without an outcome, as if it was cancelled.
+    def note_abandoned(self, scope: Scope) -> None:
+        """Note that the step no longer waits for the outcome of a call, as after a cancellation.
 
         The step cannot know whether that effect has happened, so the call does not account for it.
         """
-        effect_id = self._open_calls.pop(path, None)
+        effect_id = self._open_calls.pop(scope, None)
         if (
             effect_id is not None
             and effect_id not in self._received
@@ -270,9 +270,11 @@ class EffectHistory:
 
         Step code need not await the calls that it has cancelled.
         """
-        if self.open_children or any(not path.startswith(other) for other in self._open_calls):
+        if self.open_children or any(not path.startswith(it.path) for it in self._open_calls):
             for _ in range(_CANCELLATION_TURNS):
                 await asyncio.sleep(0)
+        for scope in [it for it in self._open_calls if it.is_orphaned]:
+            self.note_abandoned(scope)
         while self.stops:
             await self.execution.sleep(IDLE_TICK_S)
 

@@ -14,6 +14,7 @@ from typing import Any, Literal
 from agentraft_ray._protocol.effect_answers import current_id
 from agentraft_ray._protocol.messages import KnownEffect
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.outages import EFFECT
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.guard._rules import DeclaredEffect
 
@@ -31,6 +32,7 @@ class EffectSpec:
             outcome.
         is_atomic: Whether its function changes nothing except through HTTP requests.
         function: The name of the function, which a `ctx.once` name need not reveal.
+        line: The line of the `ctx.once` call in its source file, or 0.
         is_for_model: Whether an agent's model receives the result, and can do without it.
     """
 
@@ -41,7 +43,17 @@ class EffectSpec:
     is_keyed: bool = False
     is_atomic: bool = False
     function: str = ""
+    line: int = 0
     is_for_model: bool = False
+
+    @property
+    def service(self) -> str:
+        """The name of the breaker that this effect shares with the same effect of other runs.
+
+        A `ctx.once` name may contain an order's id, and one function may serve many services. The
+        place of the call has neither problem.
+        """
+        return EFFECT + self.function + (f" in line {self.line}" if self.line else "")
 
 
 class EffectIds:

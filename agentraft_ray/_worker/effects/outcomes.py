@@ -112,9 +112,9 @@ def _was_refused(
             )
         if (response := http_response_of(cause)) is not None:
             return is_refusal(response[0])
-    if outage is not None:
-        return outage.is_harmless and outage.kind in _NOT_SENT and not _is_from_handler(error)
-    return declares_not_performed(error)
+    if outage is None:
+        return False
+    return outage.is_harmless and outage.kind in _NOT_SENT and not _is_from_handler(error)
 
 
 def _is_from_handler(error: BaseException) -> bool:

@@ -43,7 +43,7 @@ class WriteRequests:
     Attributes:
         count: The number of requests that were started and not refused.
         own_count: The number of those requests that no effect inside it has made.
-        was_refused: Whether its latest refused write has received a status other than 429.
+        was_refused: Whether its latest failed write was refused, and not by an outage.
         outage: The outage that has kept that write from being accepted, or None.
     """
 
@@ -97,14 +97,15 @@ def count_writes(change: int) -> None:
             observers[-1].own_count += change
 
 
-def count_inner_effect() -> None:
-    """Count an effect that has happened as a write of the effects around it.
+def count_inner_effect(*, has_happened: bool) -> None:
+    """Count an effect's outcome as an accepted or refused write of the effects around it.
 
     It may have made no request, or have been replayed.
     """
     with _lock:
         for observer in _current_observers():
-            observer.count += 1
+            observer.count += has_happened
+            observer.was_refused |= not has_happened
 
 
 def _uncount(outage: Outage | None) -> None:

@@ -27,6 +27,7 @@ class Scope:
         path: The identity of this node.
         ancestors: The enclosing nodes, innermost first.
         effect_id: The id of the effect that this call has started, or b"".
+        has_failed: Whether this call was cancelled or has raised, so that its caller has moved on.
         is_effect: Whether this is an effect in flight.
         is_guarded: Whether this is an effect that has a guard.
         is_in_guard: Whether this is one check of a guard, or part of one. Such calls are recorded,
@@ -49,6 +50,7 @@ class Scope:
         "ancestors",
         "cost",
         "effect_id",
+        "has_failed",
         "is_effect",
         "is_generated",
         "is_guarded",
@@ -62,6 +64,7 @@ class Scope:
         self.path = path
         self.ancestors: tuple[Scope, ...] = () if parent is None else (parent, *parent.ancestors)
         self.effect_id = b""
+        self.has_failed = False
         self.is_effect = False
         self.is_guarded = False
         self.is_in_guard: bool = parent is not None and parent.is_in_guard
@@ -145,6 +148,11 @@ class Scope:
     def is_in_effect(self) -> bool:
         """Whether this node is an effect in flight, or part of one."""
         return any(scope.is_effect for scope in self.with_ancestors())
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether a call around this node has failed. A thread outlives such a call."""
+        return any(outer.has_failed for outer in self.ancestors)
 
     def enclosing_effect(self) -> bytes:
         """Return the id of the effect whose function makes this call, or b""."""

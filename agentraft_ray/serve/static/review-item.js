@@ -5,6 +5,7 @@ import { ask, field, h, notice, replace, runLink } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
 import { EarlierEffects, effectsSoFar } from "./effects.js";
 import { formOf } from "./form.js";
+import { outcomeQuestion, SameCause } from "./outcomes.js";
 import { RecordForm } from "./record-form.js";
 import { remarksOf, valueBox } from "./values.js";
 
@@ -44,7 +45,7 @@ function noteList(notes, legend, isReadOnly = false) {
 const removedFrom = (list) => (list ? [...list.querySelectorAll("input:not(:checked)")].map(({ value }) => value) : []);
 
 export class ItemCard {
-  // `inbox` provides decide(body) and skip().
+  // `inbox` provides decide(body), listSameCause(wait) and skip().
   constructor(item, inbox) {
     const { wait, output } = item;
     Object.assign(this, { item, wait, inbox, hasEnded: false });
@@ -58,13 +59,14 @@ export class ItemCard {
     this.fields = [...answer.querySelectorAll("input, select")];
     draft.answer?.forEach((value, index) => { this.fields[index].value = value; });
     this.listed = wait.effects.length ? new EarlierEffects(wait, this.allows("answer")) : null;
+    this.sameCause = wait.culprit && this.allows("answer") ? new SameCause(inbox.listSameCause(wait)) : null;
     this.notes = noteList(item.notes, "If you reject this result, the next attempt receives the checked notes too", !this.allows("reject"));
     this.alert = h("p", { class: "notice", role: "alert", hidden: true });
     this.buttons = h("div", { class: "row" });
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
-      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.earlier(), this.record.element,
+      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.sameCause?.element, this.earlier(), this.record.element,
       item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), answer, this.notes,
       h("footer", {}, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
     this.drawControls();
@@ -79,7 +81,7 @@ export class ItemCard {
     return [
       invalid && h("div", { class: "finding is-rejected" }, h("strong", {}, `The edit by ${invalid.by || "a reviewer"} is invalid`), h("p", { class: "question" }, invalid.problem)),
       h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
-        question && h("p", { class: "question" }, this.listed ? question.split("\n")[0] : question), remarksOf(verdict)),
+        this.wait.culprit ? outcomeQuestion(question) : question && h("p", { class: "question" }, this.listed ? question.split("\n")[0] : question), remarksOf(verdict)),
     ];
   }
 
@@ -99,12 +101,13 @@ export class ItemCard {
   drawControls() {
     const { wait } = this;
     const answers = this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), wait.meanings[value] ?? value, () => this.answer(value), { class: "answer", value }));
+    const isExplained = Object.keys(wait.meanings).length > 0;
     replace(this.buttons,
-      this.listed && h("div", { class: "answers" }, answers),
+      isExplained && h("div", { class: "answers" }, answers),
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
       this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject", { remove_notes: removedFrom(this.notes) }), { class: "danger reject" }),
-      !this.listed && answers,
+      !isExplained && answers,
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
       this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decide("accept", { candidate: this.accepted.id })),
@@ -112,7 +115,7 @@ export class ItemCard {
   }
 
   decide(kind, body) {
-    this.inbox.decide({ kind, ...body, note: this.note.value });
+    this.inbox.decide({ kind, ...body, note: this.note.value }, kind === "answer" ? this.sameCause?.selected : []);
   }
 
   answer(value) {

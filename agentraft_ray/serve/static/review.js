@@ -235,14 +235,23 @@ class Inbox {
     this.work(() => { this.release(); this.skipped.splice(kept); return this.next(); });
   }
 
-  decide(body) {
+  listSameCause(wait) {
+    return get(`${waitPath(wait)}/same-cause`);
+  }
+
+  // The `others` receive the same decision. It cannot be undone then.
+  decide(body, others = []) {
     const { card } = this;
     const { wait } = card;
     const [title, { kind }] = [titleOf(card.item), body];
     this.work(async () => {
       let done;
       try {
-        done = await send(waitPath(wait), { ...body, undoable: !this.fromRun });
+        // The item comes last, so that it stays on the screen if a request fails.
+        for (const other of others) {
+          await send(waitPath(other), body).then(() => { this.decided += 1; }, (error) => { if (!isGone(error)) throw error; });
+        }
+        done = await send(waitPath(wait), { ...body, undoable: !this.fromRun && !others.length });
       } catch (error) {
         if (!isGone(error)) throw error;
         return card.end(error.message);

@@ -278,6 +278,9 @@ async def test_each_enclosing_effect_has_its_own_repeatable_calls(history: str) 
 
     async with coordinator_for(step) as coordinator:
         result = await coordinator.run(TASK)
+        for _ in orders if history == "error" else ():
+            await coordinator.answer(TASK.id, "error")
+            result = await coordinator.resume(TASK.id)
         if history == "fork":
             orders.append(2)
             result = await coordinator.resume(await coordinator.fork(TASK.id, "step"))
@@ -299,8 +302,7 @@ async def test_effect_inside_a_failed_effect_does_not_count_as_skipped(answer: s
         return bank.pay(6)
 
     async with coordinator_for(step) as coordinator:
-        assert (await coordinator.run(TASK)).status == "failed"
-        assert "Has it happened?" in (await coordinator.retry(TASK.id)).waiting_for[0]
+        assert "Has it happened?" in (await coordinator.run(TASK)).waiting_for[0]
         await coordinator.answer(TASK.id, answer)
         assert ((await coordinator.resume(TASK.id)).output, bank.paid) == ("paid 6", [5, 6])
 

@@ -117,7 +117,7 @@ async def test_second_step_waits_for_a_running_effect() -> None:
 async def test_unsent_effect_is_retried_without_restarting_step(error: Exception) -> None:
     service = Service(pay=[error, error])
     result = await run_with_answers(
-        coordinator_for(lambda ctx: ctx.once("pay", service, "pay"), max_retries=0)
+        coordinator_for(lambda ctx: ctx.once("pay", service, "pay", atomic=True), max_retries=0)
     )
     assert result.output == "pay 3"
 
@@ -143,11 +143,10 @@ async def test_ambiguous_failure_repeats_idempotent_effect_or_asks_human(
 
 
 async def test_idempotent_effect_keeps_its_arguments_after_a_failure() -> None:
-    service = Service(first=[ValueError("declined")])
+    service = Service(first=[ValueError("unreadable")])
 
     async def step(ctx: StepContext) -> str:
-        with pytest.raises(CallFailed, match="declined"):
-            await ctx.once("pay", service, "first", keyed=True)
+        await ctx.once("pay", service, "first", keyed=True)
         with pytest.raises(CallFailed, match="other arguments"):
             await ctx.once("pay", service, "second", keyed=True)
         return await ctx.once("pay", service, "first", keyed=True)

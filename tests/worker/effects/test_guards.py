@@ -188,7 +188,8 @@ async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -
 
     result = await run_with_answers(
         coordinator_for(Step("step", step, timeout_s=60)),
-        *(["continue", "continue"] if ending == "timeout" else []),
+        "continue",
+        "continue",
     )
     assert (result.output, shop.paid) == (BLOCKED, [60])
 
@@ -335,7 +336,7 @@ async def test_rules_run_again_after_effect_outage() -> None:
     shop = Shop()
     shop.errors = [HttpError(429)]
     shop.guard.before(shop.refund, lambda: bool(shop.errors), name="is_open")
-    assert (await run_with_answers(coordinator_for(shop.step(80)))).output == [
+    assert (await run_with_answers(coordinator_for(shop.step(80)), "no")).output == [
         "is_open: The rule is_open does not allow it."
     ]
 

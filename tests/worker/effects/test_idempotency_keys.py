@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, NonRetryableError, Step, StepContext, SyncStepContext, Vote
-from tests.worker.helpers import TASK, coordinator_for
+from tests.worker.helpers import TASK, coordinator_for, run_with_answers
 
 pytestmark = pytest.mark.slow
 
@@ -112,8 +112,8 @@ async def test_key_outside_an_effect_ends_the_step_without_a_retry(place: str) -
         return ctx.idempotency_key
 
     step = Step("pay", pay, vote=Vote(margin=2) if place == "vote" else None)
-    async with coordinator_for(step) as coordinator:
-        result = await coordinator.run(TASK)
+    answers = ["error"] if place == "child of an effect" else []
+    result = await run_with_answers(coordinator_for(step), *answers)
     assert result.status == "failed"
     assert "ctx.once(NAME" in str(result.error)
     assert place == "child of an effect" or attempts == {0}

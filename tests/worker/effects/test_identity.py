@@ -119,13 +119,10 @@ async def test_receipt_covers_the_effects_inside_it() -> None:
 
 
 @pytest.mark.parametrize("second", ["on", "other"])
-@pytest.mark.parametrize("pause", [(), ("?",)])
-async def test_call_after_a_lost_response_needs_an_answer(
-    second: str, pause: tuple[str, ...]
-) -> None:
+async def test_call_after_a_lost_response_needs_an_answer(second: str) -> None:
     service = Service(on=[TimeoutError()])
-    step = acting("a", service, "on", *pause, second, repeatable=True)
-    result = await run_with_answers(coordinator_for(step), *pause)
+    step = acting("a", service, "on", second, repeatable=True)
+    result = await run_with_answers(coordinator_for(step))
     assert (result.status, service.calls) == ("waiting", ["on"])
 
 
@@ -234,7 +231,7 @@ async def test_request_for_an_unknown_effect_covers_the_effects_inside_it() -> N
 
     [question] = (await run_and_fork(version(), [version("mail")])).waiting_for
     assert "Has it happened?" in question
-    assert "skips" not in question
+    assert "'outer' started" in question
 
 
 @pytest.mark.parametrize("name", ["a", "renamed"])

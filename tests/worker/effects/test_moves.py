@@ -289,13 +289,17 @@ async def test_equal_call_of_a_parallel_step_is_awaited_and_not_blocked(entity: 
 
 @pytest.mark.parametrize("entity", [(), "order"])
 @pytest.mark.parametrize(("answer", "told"), [("yes", "confirmed"), ("no", "receipt")])
-async def test_equal_call_after_the_unknown_outcome_of_another_step_asks(
+async def test_one_answer_settles_the_equal_calls_of_two_steps(
     entity: Any, answer: str, told: str
 ) -> None:
     shop = Shop(entity=entity)
     shop.errors.append(KeyError("receipt"))
-    result = await run_with_answers(coordinator_for(*shop.parallel()), answer)
-    assert (result.output, len(shop.paid)) == (sorted(["error", told]), 1 + (answer == "no"))
+    async with coordinator_for(*shop.parallel()) as coordinator:
+        await coordinator.run(TASK)
+        [wait, _] = await coordinator.client.waits(TASK.id)
+        await coordinator.answer(TASK.id, answer, question=wait.id)
+        result = await coordinator.resume(TASK.id)
+    assert (result.output, len(shop.paid)) == (sorted(["repeat", told]), 1 + (answer == "no"))
 
 
 async def test_repeat_of_a_waiting_step_is_replayed() -> None:
@@ -498,8 +502,8 @@ async def test_step_that_restarts_an_effect_receives_the_receipts_inside_it(
         except KeyError:
             return "error"
 
-    result = await run_with_answers(coordinator_for(Step("a", step), Step("b", step)), "no")
-    assert (outputs(result), shop.paid) == (["error", "receipt"], [50])
+    result = await run_with_answers(coordinator_for(Step("a", step), Step("b", step)), "error")
+    assert (outputs(result), shop.paid) == (["error", "error"], [50])
 
 
 async def test_child_of_a_removed_step_is_followed_by_one_of_two_parallel_steps() -> None:

@@ -10,15 +10,17 @@ import urllib.request
 from collections.abc import AsyncIterator
 from typing import Any
 
+import httpx
 import pytest
 
-from agentraft_ray import StepContext
+from agentraft_ray import Step, StepContext
 from agentraft_ray.errors import CallFailed, EffectNotPerformed
 from tests.worker.helpers import (
     TASK,
     HttpError,
     Service,
     coordinator_for,
+    rejects_drafts,
     run_with_answers,
 )
 
@@ -88,13 +90,117 @@ async def test_outcome_depends_on_all_requests(
 
     async def step(ctx: StepContext) -> str:
         with pytest.raises(CallFailed):
-            await ctx.once("act", act)
+            await ctx.once("act", act, atomic=True)
         return "handled"
 
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         result = await run_with_answers(coordinator_for(step))
-    assert (result.output, [effect.status for effect in result.effects]) == ("handled", [status])
+    assert [effect.status for effect in result.effects] == [status]
+    assert result.output == ("handled" if status == "failed" else None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "atomic", "expected"),
+    [
+        (402, False, ("declined", 1)),
+        (429, False, (None, 1)),
+        (429, True, ("paid", 2)),
+        (500, True, (None, 1)),
+    ],
+)
+async def test_status_counts_although_the_function_raises_its_own_error(
+    status: int, atomic: bool, expected: tuple[str | None, int], url: str
+) -> None:
+    statuses = []
+
+    async def pay() -> str:
+        statuses.append(200 if statuses else status)
+        async with httpx.AsyncClient(trust_env=False, verify=False) as client:
+            if (await client.post(f"{url}/{statuses[-1]}")).is_error:
+                raise ValueError("no receipt")
+        return "paid"
+
+    async def step(ctx: StepContext) -> str:
+        try:
+            return await ctx.once("pay", pay, atomic=atomic)
+        except CallFailed:
+            return "declined"
+
+    assert ((await run_with_answers(coordinator_for(step))).output, len(statuses)) == expected
+
+
+@pytest.mark.parametrize("error", [ConnectionRefusedError(), HttpError(429)], ids=repr)
+async def test_unsent_request_proves_nothing_unless_the_effect_is_atomic(error: Exception) -> None:
+    service = Service(pay=[error])
+    result = await run_with_answers(coordinator_for(lambda ctx: ctx.once("pay", service, "pay")))
+    assert (result.status, service.calls) == ("waiting", ["pay"])
+
+
+async def test_effect_that_was_not_performed_waits_out_its_outage() -> None:
+    error = EffectNotPerformed("The bank is unavailable.")
+    error.__cause__ = HttpError(503)
+    service = Service(pay=[error])
+    coordinator = coordinator_for(lambda ctx: ctx.once("pay", service, "pay"), max_retries=0)
+    assert (await run_with_answers(coordinator)).output == "pay 2"
+
+
+@pytest.mark.parametrize(("cause", "output"), [(None, "refused"), (HttpError(504), None)])
+async def test_refusal_of_a_tool_counts_only_without_an_outage(
+    cause: Exception | None, output: str | None
+) -> None:
+    class ModelRetry(Exception):
+        pass
+
+    async def pay() -> None:
+        raise ModelRetry("Try another order.") from cause
+
+    async def step(ctx: StepContext) -> str:
+        with contextlib.suppress(CallFailed):
+            await ctx.once("pay", pay)
+        return "refused"
+
+    assert (await run_with_answers(coordinator_for(step))).output == output
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+@pytest.mark.parametrize("again", ["retry", "fork"])
+async def test_refusal_lasts_until_a_human_runs_the_step_again(in_child: bool, again: str) -> None:
+    service = Service(pay=[HttpError(400)])
+
+    async def pay(ctx: StepContext) -> str:
+        for _ in range(2):
+            with contextlib.suppress(CallFailed):
+                return await ctx.once("pay", service, "pay")
+        return f"draft {ctx.hint}"
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(Step("child", pay), hint=ctx.hint)
+
+    step = Step("step", parent if in_child else pay, verifier=rejects_drafts())
+    async with coordinator_for(step, on_undecided="fail") as coordinator:
+        result = await coordinator.run(TASK)
+        assert (result.status, service.calls) == ("failed", ["pay"])
+        if again == "retry":
+            result = await coordinator.retry(TASK.id, fresh=True)
+        else:
+            result = await coordinator.resume(await coordinator.fork(TASK.id, "step"))
+    assert result.output == "pay 2"
+
+
+async def test_refused_effect_runs_again_if_it_is_atomic_or_has_other_arguments() -> None:
+    service = Service(a=[HttpError(400)], b=[HttpError(400)])
+
+    async def step(ctx: StepContext) -> list[str]:
+        with pytest.raises(CallFailed):
+            await ctx.once("first", service, "a", atomic=True)
+        first = await ctx.once("first", service, "a", atomic=True)
+        with pytest.raises(CallFailed):
+            await ctx.once("second", service, "b")
+        return [first, await ctx.once("second", service, "c")]
+
+    assert (await run_with_answers(coordinator_for(step))).output == ["a 2", "c 4"]
 
 
 @pytest.mark.parametrize(
@@ -103,6 +209,7 @@ async def test_outcome_depends_on_all_requests(
         (EffectNotPerformed("closed"), (), ["failed", "succeeded"]),
         (KeyError("id"), ("no",), ["failed", "succeeded"]),
         (KeyError("id"), ("yes", "R-1"), ["succeeded"]),
+        (KeyError("id"), ("error",), ["failed"]),
         (KeyError("id"), (), ["unknown"]),
         (ExceptionGroup("both", [EffectNotPerformed(), KeyError()]), (), ["unknown"]),
     ],
@@ -127,7 +234,7 @@ async def test_refusal_does_not_resolve_an_earlier_try_with_the_same_key() -> No
     result = await run_with_answers(
         coordinator_for(lambda ctx: ctx.once("pay", service, "pay", keyed=True), max_retries=0)
     )
-    assert [effect.status for effect in result.effects] == ["unknown"]
+    assert (result.status, [effect.status for effect in result.effects]) == ("waiting", ["unknown"])
 
 
 async def test_unknown_effect_in_a_task_group_is_no_outage() -> None:
@@ -147,7 +254,7 @@ async def test_fork_asks_about_an_effect_that_raised() -> None:
         return await ctx.once("pay", service, "pay")
 
     async with coordinator_for(step) as coordinator:
-        assert (await coordinator.run(TASK)).status == "failed"
+        await coordinator.run(TASK)
         result = await coordinator.resume(await coordinator.fork(TASK.id, "step"))
     assert "Has it happened?" in result.waiting_for[0]
     assert service.calls == ["pay"]

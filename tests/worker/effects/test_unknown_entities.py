@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, StepContext
-from agentraft_ray.errors import CallFailed
+from agentraft_ray import Guard, StepContext, Task
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -22,34 +20,54 @@ def refunding(service: Service) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("error", [TimeoutError, KeyError])
-@pytest.mark.parametrize("route", ["direct", "replayed", "parallel", "once"])
+@pytest.mark.parametrize("route", ["direct", "parallel", "once"])
 @pytest.mark.parametrize("order", ["a", "b"])
-async def test_only_the_same_entity_needs_an_answer(
-    error: type[Exception], route: str, order: str
-) -> None:
-    service = Service(a=[error()])
+async def test_further_call_on_any_entity_asks_only_for_the_outcome(route: str, order: str) -> None:
+    service = Service(a=[KeyError()])
     refund = refunding(service)
 
     async def step(ctx: StepContext) -> str:
         async def call(*args: Any) -> None:
-            with contextlib.suppress(error, CallFailed):
-                await (ctx.once(str(args), refund, *args) if route == "once" else refund(*args))
+            await (ctx.once(str(args), refund, *args) if route == "once" else refund(*args))
 
         first = asyncio.create_task(call("a", 5))
         await (asyncio.sleep(0) if route == "parallel" else first)
-        if route == "replayed":
-            await ctx.ask("Go on?")
         await asyncio.gather(first, call(order, 6))
         return "done"
 
-    answers = ["yes"] if route == "replayed" else []
-    if order == "a":
-        answers += ["yes", "continue"]
-    elif error is TimeoutError:  # The other entity has not waited, but the commit does.
-        answers += ["yes", "R-1"]
-    result = await run_with_answers(coordinator_for(step), *answers)
+    result = await run_with_answers(coordinator_for(step), "yes", "R-1")
     assert (result.output, service.calls) == ("done", ["a", order])
+
+
+@pytest.mark.parametrize("answers", [["no"], ["yes", "continue"]])
+async def test_answer_about_a_cancelled_call_frees_its_entity(answers: list[str]) -> None:
+    has_started, may_fail = asyncio.Event(), asyncio.Event()
+
+    @Guard().effect(entity="order")
+    async def refund(order: str) -> None:
+        if not has_started.is_set():
+            has_started.set()
+            await may_fail.wait()
+            raise TimeoutError
+
+    async def step(ctx: StepContext) -> str:
+        refunding = asyncio.ensure_future(refund("a"))
+        if ctx.run_id == "other":
+            await refunding
+        else:
+            await has_started.wait()
+            await asyncio.sleep(0.01)
+            refunding.cancel()
+            may_fail.set()
+        return "done"
+
+    async with coordinator_for(step) as coordinator:
+        result = await coordinator.run(TASK)
+        for answer in answers:
+            await coordinator.answer(TASK.id, answer)
+            result = await coordinator.resume(TASK.id)
+        assert result.success
+        assert (await coordinator.run(Task("Refund", id="other"))).success
 
 
 @pytest.mark.parametrize("answers", [["yes", "R-1"], ["no"]])
@@ -62,7 +80,6 @@ async def test_resolved_effect_needs_no_further_answer(answers: list[str]) -> No
 
     async with coordinator_for(step) as coordinator:
         await coordinator.run(TASK)
-        await coordinator.retry(TASK.id)
         for answer in answers:
             await coordinator.answer(TASK.id, answer)
             result = await coordinator.resume(TASK.id)

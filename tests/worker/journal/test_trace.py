@@ -310,7 +310,7 @@ async def test_effect_that_the_step_has_left_running_is_verified_too() -> None:
             statuses.append(request.calls[0].status)
             return VerificationResult.ok()
 
-    assert (await run_with_answers(coordinator_for(step, verifier=Noting()))).success
+    assert (await run_with_answers(coordinator_for(step, verifier=Noting()), "continue")).success
     assert statuses == ["succeeded"]
 
 
