@@ -22,6 +22,7 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import BreakerState
+from agentraft_ray.breaker._effect_health import EffectHealth
 from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit, Outcome, Permit
 from agentraft_ray.breaker._step_health import StepHealth
 from agentraft_ray.errors import AgentRaftError
@@ -83,6 +84,7 @@ class ClusterBreakers:
         timings: BreakerTimings | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
+        self.effect_health = EffectHealth()
         self._peer = peer
         self._policy = policy
         self._health = StepHealth(policy)

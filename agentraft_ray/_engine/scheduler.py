@@ -218,7 +218,7 @@ class ActiveRun:
         """Return an effect's status according to the log, or None if the attempt is over."""
         if self.is_gone:
             return None
-        if request.service and not self.hosted.effect_health.is_failing(request.service):
+        if request.service and not self.hosted.breakers.effect_health.is_failing(request.service):
             request = FindEffect(request.id, request.guarded_path)
         return self.machine.find_effect(call, request, self.acknowledged.index)
 
@@ -894,7 +894,10 @@ def _record_verdict(run: ActiveRun, step: int, event: VerdictReturned) -> Verdic
 
 def _open_breaker(hosted: HostedPipeline, command: OpenBreaker | CountEffect, now: float) -> None:
     """Open a breaker on request, or once an effect has had too many unknown outcomes."""
+    breakers = hosted.breakers
     if isinstance(command, OpenBreaker):
-        hosted.breakers.open_for(command.scope, command.for_s)
-    elif pause_s := hosted.effect_health.count(command.service, now, is_unknown=command.is_unknown):
-        hosted.breakers.open_for(SCOPE + command.service, pause_s)
+        breakers.open_for(command.scope, command.for_s)
+    elif pause_s := breakers.effect_health.count(
+        command.service, now, is_unknown=command.is_unknown
+    ):
+        breakers.open_for(SCOPE + command.service, pause_s)

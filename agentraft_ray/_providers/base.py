@@ -27,7 +27,7 @@ from agentraft_ray._providers.responses import (
 from agentraft_ray._providers.samples import SampledReply, samples_in
 from agentraft_ray._util.model_errors import SHARED_CONTEXT_FULL
 from agentraft_ray._util.outages import http_response_of, model_fault, outage_of, requested_delay_s
-from agentraft_ray._util.tracebacks import brief, mask_sent_keys
+from agentraft_ray._util.tracebacks import brief, masked
 from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -369,7 +369,7 @@ def fault_of(error: BaseException, source: str) -> VerifierFault:
     """Convert the exception of a request to a model to a fault."""
     status, _ = http_response_of(error) or (0, None)
     kind = model_fault(error) or _kind_without_response(error)
-    message = _line(mask_sent_keys(f"{status} {error}" if status else brief(error), error))
+    message = _line(masked(f"{status} {error}" if status else brief(error), error))
     delay_s = _SHARED_CONTEXT_PAUSE_S if SHARED_CONTEXT_FULL in message.lower() else None
     if kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED):
         delay_s = requested_delay_s(error) or delay_s

@@ -22,7 +22,7 @@ __all__ = [
     "chain_of",
     "describe_exception",
     "location_of",
-    "mask_sent_keys",
+    "masked",
     "text_of",
     "without_secrets",
 ]
@@ -46,6 +46,7 @@ _REMOTE = frozenset({"_RemoteTraceback", "RemoteTraceback"})
 _REMOTE_FRAME = re.compile(r'^ *File "([^"\n]+)", line (\d+), in (.+)$', re.MULTILINE)
 
 _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9+.-]{1,30}://)([^\s\"'<>]+)")
+_PARAMETER = re.compile(r"([?&][^\s\"'<>?&=]{1,100}=)[^\s\"'<>&]+")
 _SECRET_NAME = re.compile(r"pass|pwd|key|token|secret|sig|auth|credential", re.IGNORECASE)
 _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
 
@@ -71,7 +72,7 @@ def describe_exception(error: BaseException, max_chars: int = MAX_DESCRIPTION_CH
 
 def brief(problem: BaseException, max_chars: int = _MAX_BRIEF_CHARS) -> str:
     """Return an exception's class and message as one line of at most `max_chars` characters."""
-    text = " ".join(str(problem).split())
+    text = masked(" ".join(str(problem).split())[: 4 * max_chars], problem)
     return f"{type(problem).__name__}: {text}"[:max_chars] if text else type(problem).__name__
 
 
@@ -85,7 +86,7 @@ def text_of(error: BaseException) -> str:
     text = _encodable("".join(trace.format()).strip())
     if len(text) > _MAX_SEARCHED_CHARS:  # Searching a long text for secrets is slow.
         text = text[: _MAX_SEARCHED_CHARS // 2] + text[-_MAX_SEARCHED_CHARS // 2 :]
-    text = without_secrets(mask_sent_keys(text, error))
+    text = masked(text, error)
     if len(text) <= MAX_TRACEBACK_CHARS:
         return text
     head = MAX_TRACEBACK_CHARS // 4
@@ -94,10 +95,17 @@ def text_of(error: BaseException) -> str:
 
 def without_secrets(text: str) -> str:
     """Mask passwords, keys and tokens in the URLs and authorization headers within `text`."""
-    return _BEARER.sub(r"\1 ***", _URL.sub(lambda found: found[1] + _mask_address(found[2]), text))
+    text = _URL.sub(lambda found: found[1] + _mask_address(found[2]), text)
+    # Some clients quote only the path and the query of a request.
+    return _BEARER.sub(r"\1 ***", _PARAMETER.sub(_mask_parameter, text))
 
 
-def mask_sent_keys(text: str, error: BaseException) -> str:
+def masked(text: str, error: BaseException) -> str:
+    """Return a text from an exception without the credentials of its URLs and its request."""
+    return without_secrets(_mask_sent_keys(text, error))
+
+
+def _mask_sent_keys(text: str, error: BaseException) -> str:
     """Mask the API keys in the text of an exception, such as the key of its failed request."""
     keys: list[str] = []
     cause: Any
@@ -133,19 +141,18 @@ def location_of(error: BaseException) -> str:
 
 
 def _mask_address(rest: str) -> str:
-    """Mask the credentials and secret query parameters in the part of a URL after the scheme."""
+    """Mask the credentials in the part of a URL after the scheme."""
     address, mark, query = rest.partition("?")
     host, slash, path = address.partition("/")
     credentials, at, host = host.rpartition("@")
     if at:
         user, colon, _ = credentials.partition(":")
         host = f"{user}:***@{host}" if colon else f"***@{host}"
-    return host + slash + path + mark + "&".join(map(_mask_parameter, query.split("&")))
+    return host + slash + path + mark + query
 
 
-def _mask_parameter(text: str) -> str:
-    name, equals, _ = text.partition("=")
-    return f"{name}=***" if equals and _SECRET_NAME.search(name) else text
+def _mask_parameter(found: re.Match[str]) -> str:
+    return f"{found[1]}***" if _SECRET_NAME.search(found[1]) else found[0]
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -180,7 +187,7 @@ def _one_line(error: BaseException, max_chars: int) -> str:
     message = _truncate(
         "".join(traceback.format_exception_only(error)).strip() + _stderr_tail(error), 4 * max_chars
     )
-    message = _truncate(without_secrets(mask_sent_keys(message, error)), max_chars)
+    message = _truncate(masked(message, error), max_chars)
     location = location_of(error)
     return f"{message} ({location})" if location else message
 

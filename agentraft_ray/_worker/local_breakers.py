@@ -14,6 +14,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray.breaker import BreakerState, CircuitBreaker
+from agentraft_ray.breaker._effect_health import EffectHealth
 from agentraft_ray.breaker._scoped import (
     BreakerPolicy,
     Denied,
@@ -35,14 +36,21 @@ _PLAIN_FAILURES = frozenset({"failure", "rejected", "exhausted", "disputed", "er
 
 
 class LocalBreakers:
-    """The circuit breakers of one process, by scope, plus any `CircuitBreaker` from the user."""
+    """The circuit breakers of one process, by scope, plus any `CircuitBreaker` from the user.
+
+    A child pipeline uses the breakers of its `parent` for services and effects. A step may build a
+    new child pipeline for each run, but all of them call the same services.
+    """
 
     def __init__(
         self,
         policy: BreakerPolicy,
         plain: CircuitBreaker | None,
         clock: Callable[[], float] | None = None,
+        parent: LocalBreakers | None = None,
     ) -> None:
+        self.effect_health: EffectHealth = parent.effect_health if parent else EffectHealth()
+        self._parent = parent
         self._scoped = ScopedBreakers(policy)
         self._plain = plain
         self._clock = clock
@@ -53,6 +61,8 @@ class LocalBreakers:
         self, command: AcquirePermit, run_id: str, now: float
     ) -> PermitGranted | PermitDenied:
         """Grant a permit for an attempt, or deny it with a time to retry."""
+        if self._parent and command.scope.startswith(SCOPE):
+            return self._parent.acquire(command, run_id, now)
         with self._turn:
             # The user's breaker applies only to steps, not to probes of unavailable services.
             if self._plain is not None and not command.scope.startswith(SCOPE):
@@ -81,6 +91,9 @@ class LocalBreakers:
 
     def settle(self, permit: Any, outcome: Any, now: float) -> None:
         """Record the outcome of an attempt."""
+        if self._parent and permit.scope.startswith(SCOPE):
+            self._parent.settle(permit, outcome, now)
+            return
         with self._turn:
             if type(permit) is LocalPermit and self._health.settle(permit, outcome):
                 self._scoped.open_for(permit.scope, self._scoped.policy.cooldown_s, now)
@@ -93,5 +106,8 @@ class LocalBreakers:
 
     def open_for(self, scope: str, for_s: float) -> None:
         """Open the breaker of `scope` for `for_s` seconds."""
+        if self._parent and scope.startswith(SCOPE):
+            self._parent.open_for(scope, for_s)
+            return
         with self._turn:
             self._scoped.open_for(scope, for_s, (self._clock or time.time)())

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from agentraft_ray._protocol.history import STEP_VERIFIER
 from agentraft_ray._providers.responses.values import IncompleteResponse
-from agentraft_ray._util.tracebacks import brief, without_secrets
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict, describe_for_log
@@ -57,7 +57,7 @@ def rejection_in(
     # Grounding recognizes the first words, so the quoted values do not become sources.
     hint = f"The output does not have the required form. {brief(found, MAX_HINT_CHARS)}"
     output = _NO_OUTPUT if reply is None else _encode_if_possible(decode_output(reply))
-    return output, _verdict(ErrorType.FORMAT, without_secrets(hint), describe_for_log(error))
+    return output, _verdict(ErrorType.FORMAT, hint, describe_for_log(error))
 
 
 def is_incomplete(error: BaseException) -> bool:

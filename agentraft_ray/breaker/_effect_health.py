@@ -24,7 +24,7 @@ class _Streak:
 
 
 class EffectHealth:
-    """The consecutive unknown outcomes of each effect, in the runs of one pipeline and process.
+    """The consecutive unknown outcomes of each effect, in one process.
 
     A run needs a permit from an effect's breaker only while the effect `is_failing`. A healthy
     effect therefore costs no request to the breaker.

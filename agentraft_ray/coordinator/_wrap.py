@@ -333,16 +333,18 @@ def create_coordinator(
     recorder: DefinitionRecorder | None = None,
     rewrap: Rewrap | None = None,
     notify: NotifySettings | None = None,
+    parent: LocalBreakers | None = None,
 ) -> Coordinator:
     """Return an in-process coordinator for a compiled pipeline.
 
-    If `owns_store` is true, closing the coordinator also closes the store.
+    If `owns_store` is true, closing the coordinator also closes the store. `parent` holds the
+    breakers of the pipeline that runs this one as a child.
 
     Raises:
         InvalidConfig: A step requests resources or a process of its own.
     """
     client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
-    make_pipeline = pipeline_factory(compiled, client, on_event)
+    make_pipeline = pipeline_factory(compiled, client, on_event, parent)
     connection = LocalConnection(
         compiled,
         client,
@@ -356,7 +358,10 @@ def create_coordinator(
 
 
 def pipeline_factory(
-    compiled: CompiledPipeline, client: Client, on_event: EventHook | None
+    compiled: CompiledPipeline,
+    client: Client,
+    on_event: EventHook | None,
+    parent: LocalBreakers | None = None,
 ) -> Callable[[], LocalPipeline]:
     """Return a function that prepares a pipeline for execution on the running event loop.
 
@@ -368,7 +373,7 @@ def pipeline_factory(
     _check_placement(compiled.pipeline)
     store = client.store
     cipher = client.logs.cipher
-    breakers = LocalBreakers(compiled.policy, compiled.plain)
+    breakers = LocalBreakers(compiled.policy, compiled.plain, parent=parent)
 
     def child(pipeline: Pipeline) -> Coordinator:
         """Return a coordinator for a child pipeline.
@@ -376,7 +381,9 @@ def pipeline_factory(
         The child has its own threads, because the waiting parent step occupies a thread.
         """
         inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
-        return create_coordinator(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
+        return create_coordinator(
+            inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s, parent=breakers
+        )
 
     def make_pipeline() -> LocalPipeline:
         guard_process(ProcessGuard())

@@ -14,7 +14,7 @@ from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.parameters import Parameters
-from agentraft_ray._util.tracebacks import brief, without_secrets
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import finding_for_model, plain_answer
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, OutputRejected
@@ -147,8 +147,7 @@ class _Precondition:
     def _error_verdict(self, error: Exception) -> RuleVerdict:
         outage = outage_of(error)
         hint = (
-            f"{self._hint} The rule {self.name} could not be checked "
-            f"({without_secrets(brief(error))})."
+            f"{self._hint} The rule {self.name} could not be checked ({brief(error)})."
         ).lstrip()
         return RuleVerdict(
             self.name, "error" if outage is None else "unavailable", hint, error, outage

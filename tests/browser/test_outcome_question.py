@@ -42,7 +42,7 @@ def test_one_answer_covers_the_checked_actions(page: Page, serve: Callable[..., 
         await_run(number, lambda run: run["waits"])
     open_inbox(page, threaded)
     shown(page)
-    labels = page.until(lambda: page.driver.find_elements("css selector", ".calls label"))
+    labels = page.until("return document.querySelector('.calls')?.children")
     assert [it.text for it in labels] == [f"transfer (invoice: invoice-{n})" for n in (2, 3, 4)]
     page.driver.find_element("css selector", ".same-cause [name=all]").click()
     labels[-1].click()

@@ -34,6 +34,16 @@ def book(ctx):
 
 checked = Pipeline([read, pay, book], "checked")
 unchecked = Pipeline([read, pay], "unchecked")
+
+def unreliable_transfer(bank, invoice):
+    if Path("outage").exists():
+        raise (KeyError if invoice == "odd" else ConnectionResetError)(invoice)
+    return transfer(bank, invoice)
+
+def pay_invoice(ctx):
+    return ctx.once("invoice", unreliable_transfer, ctx.task.goal, ctx.task.inputs["id"])
+
+unreliable = Pipeline([pay_invoice], "unreliable")
 """
 
 Command = Callable[..., Any]
@@ -86,3 +96,16 @@ def test_batch_retry_marks_the_effect_of_a_row(agentraft: Command, project: Path
     agentraft("batch", "run", "paying:unchecked", "invoices.csv", *options)
     agentraft("batch", "retry", "paid", "--id", "a", "--undone", "invoice")
     assert (project / "bank-3").read_text().split() == ["2.50", "1000.00", "1000.00"]
+
+
+def test_one_command_answers_all_questions_of_a_cause(agentraft: Command, project: Path) -> None:
+    (project / "three.csv").write_text("id\na\nodd\nb\n")
+    options = ("--name", "outage", "--goal", "bank-5", "--id-column", "id")
+    (project / "outage").touch()
+    agentraft("batch", "run", "paying:unreliable", "three.csv", *options, code=3)
+    (project / "outage").unlink()
+    listed = agentraft("review", "list", "--batch", "outage").out
+    [item] = re.findall(r"^(\S+) .* row a ", listed, re.MULTILINE)
+    assert "Answered 2 questions" in agentraft("review", "answer", item, "no", "--all").out
+    agentraft("batch", "run", "paying:unreliable", "three.csv", *options, code=3)
+    assert sorted((project / "bank-5").read_text().split()) == ["a", "b"]

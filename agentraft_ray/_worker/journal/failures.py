@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections.abc import Iterator, Sequence
 from datetime import date, datetime, timedelta
@@ -21,6 +22,7 @@ from agentraft_ray._util.outages import (
     is_model_limit_error,
     model_fault,
 )
+from agentraft_ray._util.tracebacks import chain_of, masked
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -125,12 +127,18 @@ def encode_failure(
 ) -> bytes:
     """Encode an exception, its outage, and the paths of the inner calls that caused it.
 
-    The encoding has the exception's class, text, plain attributes and causes.
+    The encoding has the exception's class, text, plain attributes and causes, all without
+    credentials. These are also removed from the message of `error` itself, so that the step reads
+    the same text as its replay, and cannot pass a key on to a model.
     """
+    for cause in chain_of(error):
+        if masked(text := _text_of(cause), error) != text:
+            for name, value in {**vars(cause), "args": cause.args}.items():
+                object.__setattr__(cause, name, _without_keys(value, error))
     inner = {"inner": list(inner_paths)} if inner_paths else {}
     return encode_output(
         {
-            "error": _describe(error, _MAX_DEPTH),
+            "error": _without_keys(_describe(error, _MAX_DEPTH), error),
             "outage": outage and msgspec.to_builtins(outage),
             **inner,
         }
@@ -146,6 +154,23 @@ def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
     """Decode the result of `encode_failure` without importing modules or calling `__init__`."""
     record = decode_output(data)
     return _rebuild(record["error"]), msgspec.convert(record["outage"], Outage | None)
+
+
+def _without_keys(value: Any, error: BaseException, depth: int = 4 * _MAX_DEPTH) -> Any:
+    """Return a value from an exception with its texts masked, or itself if it has no credential."""
+    if type(value) is str:
+        text = masked(value, error)
+        return value if text == value else text
+    if type(value) is bytes:  # Such as the output of a failed command.
+        data = masked(value.decode("latin-1"), error).encode("latin-1")
+        return value if data == value else data
+    if type(value) not in (list, tuple, dict) or not depth:
+        return value
+    items = list(value.values() if type(value) is dict else value)
+    changed = [_without_keys(item, error, depth - 1) for item in items]
+    if all(map(operator.is_, changed, items)):
+        return value
+    return type(value)(zip(value, changed, strict=True) if type(value) is dict else changed)
 
 
 def _describe(error: BaseException, depth: int) -> dict[str, Any]:
@@ -237,7 +262,12 @@ def _rebuild(record: dict[str, Any]) -> Exception:
         )
     }
     module, _, name = record["classes"][0].partition(":")
-    namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
+    namespace = {
+        "__module__": module,
+        "__qualname__": name,
+        "__str__": lambda _: record["text"],
+        "__getattr__": object.__getattribute__,
+    }
     for base in (known[class_name] for class_name in record["classes"] if class_name in known):
         variants = (True, False) if _name_of(base) == record["classes"][0] else (False,)
         for is_exact in variants:
@@ -245,7 +275,10 @@ def _rebuild(record: dict[str, Any]) -> Exception:
                 error = _instantiate(
                     base if is_exact else type(name.rpartition(".")[2], (base,), namespace), record
                 )
-            except (TypeError, AttributeError, ValueError):
+                # This raises if the class passes unknown names on to an object that is missing, as
+                # urllib's HTTPError does with its file.
+                hasattr(error, "_unknown_name")
+            except Exception:  # noqa: BLE001, S112 - the class is user code
                 continue
             if _text_of(error) == record["text"]:
                 error.__cause__ = record["cause"] and _rebuild(record["cause"])

@@ -30,6 +30,7 @@ export class SameCause {
     if (!others.length) return;
     for (const wait of others) this.boxes.set(wait, h("input", { type: "checkbox" }));
     const all = h("input", { type: "checkbox", name: "all", onchange: () => this.boxes.forEach((box) => { box.checked = all.checked; }) });
+    for (const box of this.boxes.values()) box.addEventListener("change", () => { all.checked = this.selected.length === others.length; });
     replace(this.element, h("fieldset", { class: "notes" }, h("legend", {}, "Your answer also applies to the checked actions"),
       h("label", {}, all, " ", h("strong", {}, `${count(others.length, "other action")} with the same error`)),
       h("div", { class: "calls" }, [...this.boxes].map(([wait, box]) => h("label", {}, box, " ", partsOf(wait.question).call)))));

@@ -11,6 +11,7 @@ import pytest
 from agentraft_ray import Coordinator, RunResult, Step, StepContext, Task
 from agentraft_ray.breaker import _effect_health
 from agentraft_ray.breaker._effect_health import EffectHealth
+from agentraft_ray.errors import InvalidConfig
 from tests.worker.helpers import HttpError, coordinator_for
 
 
@@ -67,6 +68,22 @@ async def test_one_run_at_a_time_probes_a_failing_effect(
         results = await run_three_and_then(coordinator, 30)
     assert [it.status for it in results].count("succeeded") == len(set(bank.paid)) == 28
     assert max(most) == 1
+
+
+@pytest.mark.parametrize("step", ["settle", "settle_in_a_child"])
+async def test_one_answer_covers_the_rows_of_an_outage(step: str) -> None:
+    bank = Bank(failures=2)
+    async with coordinator_for(getattr(bank, step)) as coordinator:
+        batch = coordinator.batch([{"n": n} for n in range(5)], name="bills", goal="Pay").aio
+        await batch.run()
+        [(cause, count)] = (await batch.causes()).items()
+        assert "unknown outcome" in cause
+        assert (count, len(bank.paid)) == (2, 3)
+        with pytest.raises(InvalidConfig, match="cause= or ids="):
+            await batch.answer("no")
+        assert await batch.answer("no", cause=cause) == 2
+        await batch.continue_decided()
+    assert len(bank.paid) == len(set(bank.paid)) == 5
 
 
 async def test_paused_run_names_its_effect_and_uses_no_retry() -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import enum
+import io
 import json
 import subprocess
+import traceback
 from datetime import date
 from decimal import Decimal
+from email.message import Message
 from http import HTTPStatus
+from urllib.error import HTTPError
 from uuid import UUID
 
 import httpx
@@ -15,8 +19,10 @@ import openai
 import pydantic
 import pytest
 
+from agentraft_ray import StepContext
 from agentraft_ray._worker.journal.failures import decode_failure, encode_failure
 from agentraft_ray.errors import CallFailed
+from tests.worker.helpers import coordinator_for, run_with_answers
 
 
 class Declined(Exception):
@@ -113,3 +119,30 @@ def test_rebuilt_exception_keeps_enum_and_stdlib_attributes(value: object) -> No
     rebuilt, _ = decode_failure(encode_failure(Declined(value, amount=1), None))
     assert type(rebuilt) is Declined
     assert (type(rebuilt.card), rebuilt.card) == (type(value), value)
+
+
+def test_error_of_urllib_is_rebuilt_without_its_file() -> None:
+    error = rebuilt(HTTPError("http://shop/orders", 404, "Not Found", Message(), io.BytesIO()))
+    assert isinstance(error, HTTPError)
+    assert (error.code, error.reason, getattr(error, "response", None)) == (404, "Not Found", None)
+    assert "404" in "".join(traceback.format_exception(error))
+
+
+@pytest.mark.parametrize("method", ["call", "once", "raise"])
+async def test_error_with_broken_attributes_ends_its_step(method: str) -> None:
+    class Wrapper(Exception):
+        def __getattr__(self, name: str) -> object:
+            raise KeyError(name)
+
+    def fail() -> None:
+        raise Wrapper("no such order")
+
+    def step(ctx: StepContext) -> None:
+        if method == "call":
+            ctx.call(fail, name="order")
+        elif method == "once":
+            ctx.once("order", fail)
+        fail()
+
+    result = await run_with_answers(coordinator_for(step), *["error"] * (method == "once"))
+    assert result.error_kind == "MaxRetriesExceeded"
