@@ -160,7 +160,8 @@ def unknown_effect_question(
 ) -> Question:
     """Return the question whether the execution of an effect in `record` has happened."""
     because = f" ({' '.join(reason.split())})" if reason else ""
-    summary = f"The effect {record.name!r} started, but has no recorded result{because}."
+    place = f" in the child run {ref.run_id}" if ref.via else ""
+    summary = f"The effect {record.name!r} started{place}, but has no recorded result{because}."
     lines = [
         f"{summary} Has it happened?",
         f"Call: {describe_call(call)}",

@@ -336,7 +336,8 @@ class RunMachine(Run):
         if attempt is None:
             return None
         status = calls.effect_status(self, attempt.step, call.number, request)
-        return status if status.position < stored else EffectStatus(is_running=True)
+        is_stored = max(status.position, status.refusal) < stored
+        return status if is_stored else EffectStatus(is_running=True)
 
     def permits(self) -> list[object]:
         """Return the breaker permits that the host must release if it discards the machine."""

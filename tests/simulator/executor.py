@@ -24,6 +24,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.breaker._effect_health import EffectHealth
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
@@ -121,6 +122,7 @@ class SimulatedBreakers:
         self._world = node.world
         self._loop = node.loop
         self._unanswered: set[tuple[str, Call]] = set()
+        self.effect_health = EffectHealth()
 
     def acquire(
         self, command: AcquirePermit, run_id: str, now: float

@@ -16,8 +16,6 @@ from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
-    CallsForgotten,
-    CommandTaken,
     Record,
     RolledBack,
     RunReopened,
@@ -49,7 +47,6 @@ class Trace:
     overtaken: dict[Key, Key] = field(default_factory=dict)
     replayed_up_to: int = -1
     may_time_out: bool = False
-    has_returned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +101,10 @@ class History:
         self.stopped_children: set[str] = set()
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
-        self.lost: set[str] = set()  # the effects whose reply is lost, until they are settled
-        self._is_answer_due = False  # A lost reply counts as settled before its answer arrives.
+        self.unknown: dict[str, str] = {}  # The error of each effect whose outcome is unsettled.
+        self.refusals: dict[str, str] = {}  # The error of each effect that must not run again.
+        self.cancelled: set[str] = set()  # The effects and child runs whose calls were cancelled.
+        self._receipts: set[str] = set()  # The effects whose results the step has received.
         self._fail = fail
         self._durable = durable
         self._has_plain_child = has_plain_child
@@ -118,7 +117,6 @@ class History:
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
         self._started: set[str] = set()
         self._performed: set[str] = set()
-        self._raised: set[str] = set()  # Effects that ended with an error are only listed.
         # Effects from before a rollback or fresh retry, until they are requested again.
         self._earlier_effects: set[str] = set()
         self._shown: set[str] = set()
@@ -126,7 +124,6 @@ class History:
         self._output: str | None = None
         self._last_error: str | None = None
         self._is_final = False
-        self._has_forgotten = False
         self._has_draft = False  # A model that fails for good then gets one try without the draft.
         self._model_errors: set[str] = set()
 
@@ -136,10 +133,6 @@ class History:
         """Start a new execution."""
         if self._is_final:
             self._fail("final errors are not retried", "the step runs again")
-        if self._has_forgotten:  # Parallel calls have ended between that retry and the suspension.
-            self._has_forgotten = False
-            for entry in self._entries.values():
-                entry.order = None
         self.trace = Trace()
         return self.trace
 
@@ -180,10 +173,20 @@ class History:
         """Record the result of a function."""
         self._produced[key] = token
 
+    def executing(self, name: str, *, is_keyed: bool) -> None:
+        """Check that the function of an effect may run."""
+        if self.refusals.get(name) in self._durable:
+            self._fail("a refused effect does not run again", name)
+        if name in self.unknown and not is_keyed:
+            self._fail("an effect with an unknown outcome does not run again", name)
+
+    def left_unknown(self, name: str, error: str) -> None:
+        """Record that an effect has failed without evidence that it has not happened."""
+        self.unknown[name] = error
+
     def performed(self, name: str) -> None:
         """Record that an effect has happened."""
         self._performed.add(name)
-        self._raised.discard(name)
         trace = self.trace
         trace.beside.update(dict.fromkeys(trace.running - self._produced.keys(), name))
 
@@ -193,6 +196,10 @@ class History:
         self._first_ticks.setdefault((key, outcome), tick)
         if missing := [token for token in TOKEN.findall(outcome) if token not in self._durable]:
             self._fail("an outcome is recorded before the step sees it", f"{key}: {missing}")
+        if outcome.startswith("error") and self._effects.get(key) in self.unknown:
+            self._fail("an unknown outcome does not reach the step", f"{key}: {outcome}")
+        if request.runs_once and not outcome.startswith("error"):
+            (self.cancelled if outcome == CANCELLED else self._receipts).add(self._effects[key])
         if self._discarded.pop(key, None) == outcome:
             self._fail("a retry repeats the discarded calls", f"{key} is replayed: {outcome}")
         if key in request.trace.overtaken:
@@ -258,8 +265,7 @@ class History:
 
     def settle(self, name: str) -> None:
         """Note that a human has given the answer about an effect, which may arrive much later."""
-        self._is_answer_due |= name in self.lost
-        self.lost.discard(name)
+        self.unknown.pop(name, None)
 
     def has_started(self, name: str) -> bool:
         """Return True if this run has started an effect, and not another run of its family."""
@@ -269,16 +275,7 @@ class History:
 
     def take(self, record: Record) -> None:
         """Apply the rule for the way in which an attempt has ended."""
-        if isinstance(record, AttemptFailed):
-            self.trace.has_returned = False
-        if isinstance(record, CommandTaken):
-            self._is_answer_due = False
-        has_lost_reply = bool(self.lost) or self._is_answer_due
         match record:
-            case CallRecorded(kind="effect", stage="ended"):
-                name = record.name.split()[0]
-                if record.error is not None:
-                    self._raised.add(name)
             case CallRecorded(kind="effect", stage="began"):
                 if (name := record.name.split()[0]) not in self._started:
                     self._started.add(name)
@@ -286,12 +283,11 @@ class History:
             case StepCommitted() if self._output is not None:
                 due = self._performed | (self._earlier_effects - self._shown)
                 self._check_effects("the step commits", due, self.waived + self.omitted)
-                if self.lost:
-                    self._fail("no step commits while a reply is lost", str(sorted(self.lost)))
-            # The output or a new effect rests on a lost reply.
-            case CallsForgotten() if self.trace.has_returned or (record.rewinds and has_lost_reply):
-                self._forget_lost_replies()
-                self._has_forgotten = True
+                unseen = self._performed - self._receipts
+                if unseen := [it for it in unseen if it not in self.waived + self.omitted]:
+                    self._fail("an effect without a receiver needs a human", str(sorted(unseen)))
+                if self.unknown:
+                    self._fail("no step commits with an unknown outcome", str(self.unknown))
             case CallRecorded(name="model") if record.error is not None:
                 self._model_errors.update(TOKEN.findall(record.error.message))
             case CallRecorded(kind="run", stage="interrupted"):
@@ -397,14 +393,6 @@ class History:
             discard=self._follows_all_effects,
         )
 
-    def _forget_lost_replies(self) -> None:
-        """Allow other outcomes for the calls around a failed effect, and for the later calls."""
-        for key in self._effects:
-            if key not in self._entries or self._entries[key].has_failed:
-                for end in range(1, len(key)):
-                    self._entries.pop(key[:end], None)
-        self._rewind()
-
     def _release_only_child(self) -> None:
         """Allow another outcome for an only child, which may run again with the hint."""
         children = [key for key, item in self._entries.items() if item.request.kind == "child"]
@@ -478,9 +466,7 @@ class History:
             if any(key[:end] in requested for end in range(1, len(key)))
         }
         skipped = [
-            name
-            for name in sorted(due - self._raised - covered - self.trace.effects)
-            if name not in questions
+            name for name in sorted(due - covered - self.trace.effects) if name not in questions
         ]
         if skipped:
             self._fail("a skipped effect needs a human", f"{event} without {skipped}")

@@ -85,7 +85,6 @@ class Interpreter:
             self.history.returned(seen)
             if self.world.chance("step_error"):
                 raise ValueError("the step broke")
-            self.trace.has_returned = True
         return seen
 
     # --- control flow ---
@@ -166,17 +165,20 @@ class Interpreter:
         )
 
     async def _effect(self, node: Node, frame: _Frame, seen: str) -> str:
-        key, is_keyed = frame.next_key(node.name), int(node.name[-1]) % 3 == 0
+        key = frame.next_key(node.name)
+        is_keyed, is_atomic = (int(node.name[-1]) % 3 == remainder for remainder in (0, 1))
 
         async def function(idempotency_key: str | None = None) -> str | None:
-            return await self.world.services.perform(self, node.name, idempotency_key)
+            return await self.world.services.perform(
+                self, node.name, idempotency_key, is_atomic=is_atomic
+            )
 
         effect = self._guard.effect(function, name=node.name) if self._guard else function
         return await self._entry(
             node,
             key,
             seen,
-            lambda: self.ctx.once(node.name, effect, keyed=is_keyed),
+            lambda: self.ctx.once(node.name, effect, keyed=is_keyed, atomic=is_atomic),
         )
 
     async def _question(self, node: Node, frame: _Frame, seen: str) -> str:
@@ -240,6 +242,8 @@ class Interpreter:
             and "run.1." not in outcome
             and "refused it" not in outcome
             and "EffectRepeated" not in outcome
+            # A human may give the step any error of an effect.
+            and not (request.runs_once and self.world.seen["answer error"])
         ):
             self.world.fail(
                 "an outage is not an outcome"

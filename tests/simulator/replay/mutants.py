@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from itertools import count
 from typing import Any
 
@@ -28,11 +29,14 @@ from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._worker import step_runner
 from agentraft_ray._worker.child_runs import ChildRuns
-from agentraft_ray._worker.effects import catalog
+from agentraft_ray._worker.effects import catalog, outcomes
 from agentraft_ray._worker.effects import effect_call as effects
 from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.gate import Gate
+from agentraft_ray._worker.effects.history import EffectHistory
+from agentraft_ray._worker.effects.outcomes import Failure
 from agentraft_ray._worker.effects.rule_check import RuleCheck
+from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.delivery import DeliveryOrder
@@ -41,6 +45,7 @@ from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._agent_run import AgentRun
+from agentraft_ray.breaker._effect_health import EffectHealth
 from agentraft_ray.guard import Guard, RuleVerdict
 from agentraft_ray.taxonomy import FailureCause
 from tests.simulator.mutants import Bug, always, forgets, planted
@@ -54,6 +59,10 @@ _NO_SHARED_LEASE = (Guard, "lease_keys", always(((), False)))
 
 async def _nothing(*_: Any, **__: Any) -> None:
     pass
+
+
+async def _none(*_: Any) -> list[Any]:
+    return []
 
 
 # --- calls ---
@@ -148,6 +157,16 @@ def changes_the_key(effect_key: Any) -> Any:
     return lambda lineage, effect_id: effect_key(f"{lineage} {next(numbers)}", effect_id)
 
 
+def assumes_atomicity(classify: Any) -> Any:
+    return lambda *args, may_repeat: classify(*args, may_repeat=True)
+
+
+def ignores_the_age(has_valid_key: Any) -> Any:
+    return lambda self, record, status: has_valid_key(
+        self, record, replace(status, first_at=time.time())
+    )
+
+
 # --- guards ---
 
 
@@ -213,8 +232,8 @@ def keeps_outcomes(apply: Any) -> Any:
             step: dict(it.journal.outcomes) for step, it in self.progress.items() if it.journal
         }
         apply(self, record)
-        for step, outcomes in before.items():
-            self._journal(step).outcomes = outcomes
+        for step, kept in before.items():
+            self._journal(step).outcomes = kept
 
     return applied
 
@@ -272,14 +291,27 @@ BUGS: dict[str, Bug] = {
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((Accounting, "is_needed", lambda _: _nothing)),
     "omitted_effect_unnoticed": planted((Accounting, "finish", lambda _: _nothing)),
-    "lost_reply_is_committed": planted((Accounting, "_ask_about_lost_reply", lambda _: _nothing)),
-    "ambiguous_failure_repeats_the_effect": planted((effects, "was_refused", always(True))),
+    "unknown_outcome_is_committed": planted((Accounting, "_find_unsettled", lambda _: _none)),
+    "cancelled_call_accounts_for_its_effect": planted(
+        (EffectHistory, "note_abandoned", always(None))
+    ),
+    "unknown_outcome_reaches_the_step": planted(
+        (effects, "classify_failure", always(Failure("refused")))
+    ),
+    "unknown_outcome_repeats_the_effect": planted((outcomes, "_was_refused", always(True))),
     "refusal_hides_an_earlier_write": planted(
-        (effects.EffectCall, "_may_have_written", lambda _: False)
+        (WriteRequests, "may_have_succeeded", lambda _: False)
     ),
+    "every_effect_is_atomic": planted((effects, "classify_failure", assumes_atomicity)),
     "refused_effect_is_unknown": planted(
-        (effects, "declares_not_performed", always(False)), (effects, "was_refused", always(False))
+        (effects, "declares_not_performed", always(False)),
+        (outcomes, "_was_refused", always(False)),
     ),
+    "refused_effect_runs_again": planted(
+        (effects.EffectCall, "_repeat_refusal", lambda _: _nothing)
+    ),
+    "expired_key_is_used": planted((effects.EffectCall, "_has_valid_key", ignores_the_age)),
+    "failing_effect_is_not_paused": planted((EffectHealth, "is_failing", always(False))),
     "repeat_receives_the_receipt": planted((effects.EffectCall, "_is_own", always(True))),
     "keyed_effect_changes_its_key": planted((catalog, "effect_key", changes_the_key)),
     "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),

@@ -93,7 +93,7 @@ THEMES = (
     Theme(("nested", "group", "race"), ("outage", "invalid_key", "error", "crash")),
     Theme(
         ("timeout", "group", "race", "question", "effect"),
-        ("crash", "timeout", "ambiguous_failure", "error"),
+        ("crash", "timeout", "ambiguous_failure", "error", "downtime"),
     ),
 )
 
@@ -218,6 +218,7 @@ class Faults:
     long_outage: float = 0.0
     invalid_key: float = 0.0
     ambiguous_failure: float = 0.0  # Drawn only for effects.
+    downtime: float = 0.0  # Drawn before a run continues. It outlasts an idempotency key.
     # Drawn at the end of each attempt.
     step_error: float = 0.0
     rejection: float = 0.0
@@ -237,6 +238,7 @@ _CEILINGS = {
     "error": 0.4,
     "outage": 0.2,
     "ambiguous_failure": 0.5,
+    "downtime": 0.9,
     "step_error": 0.9,
     "rejection": 0.9,
     "rollback": 0.3,

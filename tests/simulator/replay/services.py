@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -17,15 +19,27 @@ if TYPE_CHECKING:
     from tests.simulator.replay.interpreter import Interpreter
     from tests.simulator.replay.world import Process, World
 
-__all__ = ["STEP_TIMEOUT_S", "InvalidKey", "Services"]
+__all__ = [
+    "DOWNTIME_S",
+    "KEY_LIFETIME_S",
+    "STEP_TIMEOUT_S",
+    "UNKNOWN_OUTCOMES",
+    "InvalidKey",
+    "Services",
+    "Status",
+]
 
 STEP_TIMEOUT_S = 45.0
 # All are retried in place, and the longest exceeds the step's timeout.
 _OUTAGES_S = (0.1, 2.0, 50.0)
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
+KEY_LIFETIME_S = 60.0  # This replaces the runtime's 12 hours.
+_KEY_MEMORY_S = 250.0  # The service forgets a key after this time.
+DOWNTIME_S = 300.0
 _DRAIN_GRACE_S = 4.0  # 80% of the scheduler's `drain_s`
 _CHANGED_EFFECTS = "\ncontinue: "
+_CHILD_RUN = re.compile(r"run\.1\.\w+")
 _UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
 
 
@@ -40,17 +54,41 @@ class Declined(Exception):
     """An ordinary error of a function."""
 
 
+class Status(Exception):
+    """The error of an HTTP client."""
+
+    def __init__(self, status_code: int, token: str) -> None:
+        super().__init__(token)
+        self.status_code = status_code
+
+
+# Each of these failures leaves the outcome of an effect unknown.
+_AMBIGUOUS: dict[str, Callable[[str], Exception]] = {
+    "lost reply": ConnectionResetError,
+    "timeout": TimeoutError,
+    "status 500": partial(Status, 500),
+    "status 503": partial(Status, 503),
+    "bug": Declined,
+    "no connection after a write": ConnectionRefusedError,
+    "refusal after a write": partial(Status, 402),
+    "no connection after SQL": ConnectionRefusedError,
+}
+UNKNOWN_OUTCOMES = tuple(_AMBIGUOUS)
+
+
 @dataclass(slots=True)
 class _Effect:
     """The latest execution of an effect.
 
     `is_certain` is False if a fault may have prevented its outcome from being recorded.
+    `first_began` is the time at which the service first saw `key`.
     """
 
     process: Process
     began: float
     key: str | None
     has_happened: bool
+    first_began: float
     is_running: bool = True
     is_certain: bool = True
 
@@ -94,7 +132,12 @@ class Services:
         await self._take_time(step)
 
     async def perform(
-        self, step: Interpreter, name: str, idempotency_key: str | None = None
+        self,
+        step: Interpreter,
+        name: str,
+        idempotency_key: str | None = None,
+        *,
+        is_atomic: bool = False,
     ) -> str:
         """Perform an effect."""
         world, run = self.world, step.ctx.run_id
@@ -109,23 +152,38 @@ class Services:
             world.verdicts.starting(
                 step, name, is_keyed=idempotency_key is not None, running=running
             )
-        self._connect(step, name)
         earlier = self._effects.get((run, name))
         has_happened = earlier is not None and earlier.has_happened
+        now = world.clock.now
+        first_began = earlier.first_began if earlier and has_happened else now
         if (
             earlier is not None
             and has_happened
-            and (idempotency_key is None or idempotency_key != earlier.key)
+            and (
+                idempotency_key is None
+                or idempotency_key != earlier.key
+                or now - first_began > _KEY_MEMORY_S
+            )
         ):
             world.fail("an effect happens once", f"{name} of {run}")
-        effect = self._effects[run, name] = _Effect(
-            step.process, world.clock.now, idempotency_key, has_happened
-        )
-        step.history.lost.discard(name)
+        effect = _Effect(step.process, now, idempotency_key, has_happened, first_began)
+        may_repeat = is_atomic or idempotency_key is not None
+        step.history.executing(name, is_keyed=idempotency_key is not None)
+        try:
+            self._connect(step, name)
+        except Exception as error:
+            if not may_repeat:  # The function might have acted by another route before.
+                effect.is_running = effect.is_certain = False
+                self._effects[run, name] = effect
+                step.history.left_unknown(name, str(error))
+            raise
+        self._effects[run, name] = effect
         world.note("effect", run, name)
         world.seen["keyed effect repeated"] += has_happened
         try:
-            return await self._perform(step, name, effect)
+            return await self._perform(
+                step, name, effect, may_repeat=may_repeat, is_atomic=is_atomic
+            )
         finally:
             if world.verdicts is not None and effect.is_awaited(world.process, world.clock.now):
                 world.verdicts.note_change(run)
@@ -133,7 +191,9 @@ class Services:
             effect.is_certain &= world.clock.now - effect.began < effect.grace_s
             world.seen["effect outlives its attempt"] += step.process.is_alive and not step.is_live
 
-    async def _perform(self, step: Interpreter, name: str, effect: _Effect) -> str:
+    async def _perform(
+        self, step: Interpreter, name: str, effect: _Effect, *, may_repeat: bool, is_atomic: bool
+    ) -> str:
         world, token = self.world, self.token("e")
         is_ambiguous = world.chance("ambiguous_failure")
         is_declined = not is_ambiguous and not effect.has_happened and world.chance("error")
@@ -143,22 +203,32 @@ class Services:
         effect.is_certain = not is_ambiguous
         await self._take_time(step)
         if is_ambiguous:
-            error = world.rng.choice((ConnectionResetError, ConnectionRefusedError, Declined))
-            if error is ConnectionRefusedError:  # by a second service, after a write to the first
+            kind = world.rng.choice([it for it in _AMBIGUOUS if not (may_repeat and "SQL" in it)])
+            if kind.endswith("after a write"):
                 write_requests.count_writes(1)
-            if error is ConnectionResetError and step.is_live:
-                step.history.lost.add(name)
-            raise error(token)
+            world.seen[f"unknown outcome: {kind}"] += 1
+            step.history.left_unknown(name, token)
+            raise _AMBIGUOUS[kind](token)
+        if is_declined and world.rng.random() < 0.5:
+            world.seen["refusal"] += 1
+            if not is_atomic and effect.key is None:
+                step.history.refusals[name] = token
+            raise Status(402, token)
         if is_declined:
             raise EffectNotPerformed(token)
+        step.history.unknown.pop(name, None)
         return token
 
     def answer(self, run: str, text: str) -> str:
         """Return a human's truthful answer to a question."""
         if found := _UNKNOWN_OUTCOME.match(text):
+            run = _owner(run, text)
             effect = self._effects.get((run, found[1]))
+            has_happened = effect is not None and effect.has_happened
+            answer = "yes" if has_happened else self.world.rng.choice(("no", "no", "error"))
+            self.world.seen[f"answer {answer}"] += 1
             self.world.history(run).settle(found[1])
-            return "yes" if effect is not None and effect.has_happened else "no"
+            return answer
         if _CHANGED_EFFECTS in text:
             return "continue"
         if self.world.verdicts is not None and (answer := self.world.verdicts.answer(run, text)):
@@ -188,11 +258,12 @@ class Services:
             is_parents_change = is_of_sibling or (is_inherited and not history.has_retried)
             asker = world.history(run.partition(".")[0]) if is_parents_change else history
             is_of_stopped = any(child in text for child in asker.stopped_children)
-            if not (asker.has_retried or is_of_stopped):
+            is_of_cancelled = not asker.cancelled.isdisjoint(earlier)
+            if not (asker.has_retried or is_of_stopped or is_of_cancelled):
                 world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):
             world.seen["question about an unknown outcome"] += 1
-            effect = self._effects.get((run, found[1]))
+            effect = self._effects.get((_owner(run, text), found[1]))
             if (
                 effect is None
                 or effect.process.has_crashed
@@ -253,3 +324,9 @@ class Services:
             raise Declined(token)
         if step.is_live and self.world.chance("final_error"):
             raise NonRetryableError(f"final error {token} of {step.ctx.run_id}.")
+
+
+def _owner(asker: str, question: str) -> str:
+    """Return the run that has started the effect of a question."""
+    found = _CHILD_RUN.search(question.partition("\n")[0])
+    return found[0] if found else asker

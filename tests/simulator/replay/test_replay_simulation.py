@@ -15,6 +15,7 @@ from tests.simulator.__main__ import Outcome, main, repeat_command, simulate, si
 from tests.simulator.planted_seeds import first_violation
 from tests.simulator.replay.mutants import BUGS
 from tests.simulator.replay.programs import Faults
+from tests.simulator.replay.services import UNKNOWN_OUTCOMES
 
 ROOT = Path(__file__).resolve().parents[3]
 SMOKE_SEEDS = (*range(200), 452, 669)
@@ -45,6 +46,9 @@ REGRESSIONS = {
     9910114: "a child that replaces a reviewed child waits for a reviewer too",
     1162802: "a cancellation that precedes the waiver of its effect is still replayed",
     1162935: "a reply stays lost until its answer arrives",
+    461: "an equal call waits until a refusal is stored",
+    1164711: "parallel branches keep their order after a lost reply",
+    1164086: "a lost reply changes no outcome that the step has received",
     1164634: "a child whose model fails for good also gets a try without the draft",
     91701265: "the cancellation of a waived effect is still replayed",
 }
@@ -93,6 +97,8 @@ def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> No
     expected |= {
         f"verdict {outcome}" for outcome in ("pass", "block", "error", "abstain", "refused")
     }
+    expected |= {f"unknown outcome: {kind}" for kind in UNKNOWN_OUTCOMES}
+    expected |= {"answer yes", "answer no", "answer error", "refusal", "effect paused"}
     assert sorted(expected - seen.keys()) == []
 
 

@@ -32,6 +32,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunParked,
+    RunReopened,
     decode_record,
 )
 from agentraft_ray._protocol.state import fold
@@ -47,7 +48,14 @@ from tests.simulator.replay.guards import Verdicts
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
 from tests.simulator.replay.programs import CHANGE_THEME, GUARD_THEME, THEMES, Faults, draw_program
-from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
+from tests.simulator.replay.services import (
+    DOWNTIME_S,
+    KEY_LIFETIME_S,
+    STEP_TIMEOUT_S,
+    InvalidKey,
+    Services,
+    Status,
+)
 from tests.simulator.tally import Violation
 from tests.stores import InterceptedStore
 
@@ -55,10 +63,11 @@ __all__ = ["Process", "World"]
 
 _RUN = "run"
 _LIMITS = Limits(_max_claims=100, _max_step_blocks=1_000, lease_ttl_s=60.0)
-_MAX_ELAPSED_S = 5_000.0
+_MAX_ELAPSED_S = 8_000.0
 _MAX_RESUMES = 200
 _GUARDED_SEEDS = 5  # in one of this many worlds, every effect has a guard
 _BREAKER_RUNS = 5
+_PAUSED_RUNS = 8
 _COOLDOWN_S = 20.0  # This is shorter than the default cooldown.
 
 
@@ -98,6 +107,7 @@ class World:
         return self._digest.hexdigest()
 
     @mock.patch("agentraft_ray.checkpoint._log.log_watcher._POLL_S", 2.0)
+    @mock.patch("agentraft_ray._worker.effects.effect_call._KEY_LIFETIME_S", KEY_LIFETIME_S)
     def run(self) -> None:
         """Start processes until the run has succeeded. Raises Violation."""
         self.note("program", list(self.program), "child", list(self.child_program))
@@ -181,6 +191,9 @@ class World:
             self.seen["child suspends its parent"] += any(
                 "child run" in wait.detail for wait in record.waits
             )
+        if isinstance(record, RunReopened) and run == _RUN:
+            for each in self._histories.values():
+                each.refusals.clear()
         self.seen["rolled back"] += isinstance(record, RolledBack)
         history.take(record)
         if self.verdicts is not None:
@@ -352,10 +365,14 @@ class Process:
         self._driver.result()
         if self.world.seed % 16 == 0:
             await self._check_breaker()
+        elif self.world.seed % 16 == 8:
+            await self._check_pause()
         return True
 
     async def _drive(self) -> None:
         world, coordinator = self.world, self._coordinator
+        if world.seen["crash"] and world.chance("downtime"):
+            await asyncio.sleep(DOWNTIME_S)
         result = await coordinator.run(Task("simulate", id=_RUN))
         for _ in range(_MAX_RESUMES):
             world.seen[f"run {result.status}"] += 1
@@ -429,6 +446,26 @@ class Process:
                 "an invalid key stops only the runs that use it",
                 f"{len(requests)} requests, {results[-1].waiting_for}",
             )
+
+    async def _check_pause(self) -> None:
+        """Check that an effect pauses after three unknown outcomes in a row."""
+        requests = []
+
+        async def request() -> None:
+            requests.append(self.world.clock.now)
+            raise Status(503, "")
+
+        async def step(ctx: StepContext) -> None:
+            await ctx.once("transfer", request)
+
+        self.is_draining = self.world.services.may_suspend_for_outage = True
+        self.world.heal()
+        coordinator = self._wrap([Step("pay", step)])
+        for number in range(_PAUSED_RUNS):
+            await coordinator.run(Task("simulate", id=f"other{number}"))
+        self.world.seen["effect paused"] += 1
+        if requests[-1] - requests[2] < 2 ** (_PAUSED_RUNS - 4):
+            self.world.fail("an effect pauses after three unknown outcomes", str(requests))
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         self.loop.create_task(work)
