@@ -82,11 +82,11 @@ def _loss_text(comparison: BatchComparison, points: float) -> str:
     loss = f"A loss of {points:g} points is"
     if comparison.excludes_loss(points):
         text = f"{loss} excluded"
-        if names := ", ".join(comparison.reused_tools):
-            text += f", unless you have edited these tools or rules: {names}"
         if comparison.optimism:
             return f"{text}. The verdict is optimistic. Confirm it on new rows."
         return f"{text}."
+    if names := ", ".join(comparison.untried_effects):
+        return f"{loss} not excluded, because edited effects were not tried: {names}."
     if comparison.unlabelled:
         rows = format_count(comparison.unlabelled, "drawn row needs", "drawn rows need")
         return f"{loss} not excluded while {rows} a label."

@@ -17,6 +17,7 @@ from agentraft_ray._engine.definitions import Definition, is_ambiguous, read_def
 from agentraft_ray._protocol.releases import find_refusal
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.client import Client
@@ -113,7 +114,8 @@ class DecidedRuns:
             raise InvalidConfig("Its batch is paused.")
         definition = await last_definition(client, name)
         compiled = await self._load(definition, prompt)
-        if compiled and (compiled.version, compiled.code) != (head.version, head.code):
+        version = compiled and PipelineVersion.of(compiled, head)
+        if version and (version.id, version.code) != (head.version, head.code):
             if prompt:
                 prompt.with_engine(None)  # This names the settings that the store lacks.
             raise InvalidConfig("The pipeline has changed since its batch last ran.")

@@ -19,22 +19,28 @@ from functools import cache, lru_cache
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import NamedTuple
 
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.syntax import parse
 
 __all__ = [
+    "CompiledSource",
     "code_objects",
+    "compile_source",
     "definition_digest",
+    "find_application_file",
     "function_digest",
     "has_source",
     "instructions_of",
     "is_application",
     "is_library",
+    "namespace_of_module",
     "reduced_code",
     "running_digests",
     "source_digest",
     "source_digests",
+    "text_digest",
 ]
 
 _LIBRARIES = sys.stdlib_module_names | {"", "agentraft_ray"}
@@ -71,7 +77,7 @@ def running_digests(modules: Collection[str], packages: Collection[str]) -> dict
     """
     roots: dict[str, Path | None] = {}
     for name in modules:
-        roots[module_name(_namespace(name)) if name in _MAIN else name] = _source_of(name)
+        roots[module_name(namespace_of_module(name)) if name in _MAIN else name] = _source_of(name)
     return _reach(roots, packages, _read_as_running)
 
 
@@ -92,7 +98,7 @@ def is_application(module: str, packages: Collection[str]) -> bool:
         return False
     if package in (*packages, *_MAIN):
         return True
-    file = _namespace(module).get("__file__")
+    file = namespace_of_module(module).get("__file__")
     if file is None and module in sys.modules:  # The module may be lazy.
         file = _file_of(module)
     return not _is_installed(Path(str(file)))
@@ -111,7 +117,7 @@ def definition_digest(code: CodeType) -> str:
     """
     if id(code) not in _definition_digests:
         node = _definition_of(code)
-        _remember(code, _text_digest(instructions_of(code)) if node is None else _tree_digest(node))
+        _remember(code, text_digest(instructions_of(code)) if node is None else _tree_digest(node))
     return _definition_digests[id(code)]
 
 
@@ -150,37 +156,49 @@ def instructions_of(item: object) -> object:
 
 
 def _definition_of(code: CodeType) -> _Definition | None:
-    """Return the node from which a code object was compiled, or None if that is unknown."""
     linecache.checkcache(code.co_filename)
-    codes, nodes = _compile_source("".join(linecache.getlines(code.co_filename)))
-    found = nodes.get((code.co_name, code.co_firstlineno))
-    if not found or code not in codes:
-        return None
-    spans = [
-        ((line, column), (end_line, end_column))
-        for line, end_line, column, end_column in code.co_positions()
-        if line and end_line and column is not None and end_column
-    ]
+    return compile_source("".join(linecache.getlines(code.co_filename))).find(code)
 
-    def rank(node: _Definition) -> tuple[int, int]:
-        """Prefer the innermost of several lambdas on one line that has the code's instructions."""
-        body = node.body if isinstance(node, ast.Lambda) else node
-        first = body.lineno, body.col_offset
-        last = body.end_lineno or 0, body.end_col_offset or 0
-        return sum(first <= start and end <= last for start, end in spans), node.col_offset
 
-    return max(found, key=rank) if spans or len(found) == 1 else None
+class CompiledSource(NamedTuple):
+    """The tree and the code objects of a file, and its definitions by name and first line."""
+
+    tree: ast.Module
+    codes: set[CodeType]
+    nodes: dict[tuple[str, int], list[_Definition]]
+
+    def find(self, code: CodeType) -> _Definition | None:
+        """Return the node from which a code object was compiled, or None if that is unknown."""
+        found = self.nodes.get((code.co_name, code.co_firstlineno))
+        if not found or code not in self.codes:
+            return None
+        if len(found) == 1:
+            return found[0]
+        spans = [
+            ((line, column), (end_line, end_column))
+            for line, end_line, column, end_column in code.co_positions()
+            if line and end_line and column is not None and end_column
+        ]
+
+        def rank(node: _Definition) -> tuple[int, int]:
+            """Prefer the innermost of several lambdas on one line that has the instructions."""
+            body = node.body if isinstance(node, ast.Lambda) else node
+            first = body.lineno, body.col_offset
+            last = body.end_lineno or 0, body.end_col_offset or 0
+            return sum(first <= start and end <= last for start, end in spans), node.col_offset
+
+        return max(found, key=rank) if spans else None
 
 
 @lru_cache(maxsize=16)
-def _compile_source(source: str) -> tuple[set[CodeType], dict[tuple[str, int], list[_Definition]]]:
-    """Return the code objects of a file, and its definitions by their names and first lines."""
+def compile_source(source: str) -> CompiledSource:
+    """Parse and compile a file. The result is empty if the file is invalid."""
     try:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
             codes = set(code_objects(compile(source, "", "exec", dont_inherit=True)))
             tree = parse(source)
     except (SyntaxError, ValueError):
-        return set(), {}
+        return CompiledSource(ast.Module([], []), set(), {})
     nodes: dict[tuple[str, int], list[_Definition]] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Lambda):
@@ -188,7 +206,14 @@ def _compile_source(source: str) -> tuple[set[CodeType], dict[tuple[str, int], l
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             line = min(it.lineno for it in (node, *node.decorator_list))
             nodes.setdefault((node.name, line), []).append(node)
-    return codes, nodes
+    return CompiledSource(tree, codes, nodes)
+
+
+def find_application_file(module: str, packages: Collection[str]) -> Path | None:
+    """Return a module's source file, unless it is installed and not among `packages`."""
+    file = None if is_library(module) else _source_of(module)
+    is_own = file is not None and (not _is_installed(file) or module.partition(".")[0] in packages)
+    return file if is_own else None
 
 
 def _reach(
@@ -211,13 +236,14 @@ def _is_installed(file: Path) -> bool:
     return not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
 
 
-def _namespace(module: str) -> dict[str, object]:
+def namespace_of_module(module: str) -> dict[str, object]:
+    """Return the variables of a loaded module, or an empty dict."""
     loaded = sys.modules.get(module)
     return vars(loaded) if type(loaded) is ModuleType else {}  # A lazy module would load.
 
 
 def _source_of(module: str) -> Path | None:
-    file = Path(str(_namespace(module).get("__file__")))
+    file = Path(str(namespace_of_module(module).get("__file__")))
     return file if file.suffix == ".py" and file.is_file() else _file_of(module)
 
 
@@ -251,8 +277,8 @@ _first_read = cache(_read)
 
 def _read_as_running(module: str, file: Path) -> _Source:
     """Read a file once for each import, because a later edit does not change the running code."""
-    namespace = _namespace(module)
-    is_loaded = namespace or str(file) == _namespace("__main__").get("__file__")
+    namespace = namespace_of_module(module)
+    is_loaded = namespace or str(file) == namespace_of_module("__main__").get("__file__")
     # Each import creates another spec. Equal specs do not mean equal code.
     load = namespace.get("__spec__")
     stamp = (id(load), load) if is_loaded else (file.stat().st_mtime_ns, file.stat().st_size)
@@ -268,7 +294,7 @@ def _parse(source: bytes | str) -> tuple[str, list[ast.AST]]:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
             tree = parse(source)
     except (SyntaxError, ValueError):
-        return _text_digest(source), []
+        return text_digest(source), []
     return _tree_digest(tree), list(ast.walk(tree))
 
 
@@ -288,10 +314,11 @@ def _tree_digest(tree: ast.AST) -> str:
             for name, value in ast.iter_fields(node)
             if value is not None and value != [] and name not in _COSMETIC_FIELDS
         ]
-    return _text_digest(parts)
+    return text_digest(parts)
 
 
-def _text_digest(value: object) -> str:
+def text_digest(value: object) -> str:
+    """Return a digest of plain data."""
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:32]
 
 

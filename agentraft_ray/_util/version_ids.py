@@ -1,4 +1,4 @@
-"""The relation between the version of a pipeline with first stages and that of its pilot.
+"""The parts of a version's id that stand for first stages and for edited code.
 
 The large model's answer is also a valid result of a step that has a first stage. Rows that ran
 before such a stage was added are therefore not stale.
@@ -8,9 +8,20 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["covers", "extension_of"]
+__all__ = ["covers", "extension_of", "with_code", "without_code"]
 
 _EXTENSION = re.compile(r"~[0-9a-f]+")
+_CODE = re.compile(r"@[0-9a-f]*")
+
+
+def with_code(digest: str, code: str | None) -> str:
+    """Return a digest that also changes with `code`, unless that is None."""
+    return digest if code is None else f"{digest}@{code}"
+
+
+def without_code(version: str) -> str:
+    """Return the `CompiledPipeline.version` within a batch's version."""
+    return _CODE.sub("", version)
 
 
 def extension_of(pilot: str, own: str) -> str:

@@ -254,6 +254,11 @@ class OutputType:
         )
 
     @property
+    def classes(self) -> tuple[type, ...]:
+        """The classes with fields within the type, at any depth."""
+        return tuple(self._types)
+
+    @property
     def validating_code(self) -> list[Any]:
         """The classes and functions within the type that run when a value is validated."""
         found: list[Any] = []

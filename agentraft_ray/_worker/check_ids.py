@@ -36,6 +36,8 @@ __all__ = [
     "check_ids",
     "check_names",
     "count_judges",
+    "instance_fields",
+    "is_frozen",
     "judges_identity",
     "step_check_ids",
 ]
@@ -144,7 +146,11 @@ class _Description:
         ]
         for name, constraint in output.constraints:
             found.append(
-                (name, type(constraint).__name__, self._describe_by_name(_fields_of(constraint)))
+                (
+                    name,
+                    type(constraint).__name__,
+                    self._describe_by_name(instance_fields(constraint)),
+                )
             )
         return sorted(found, key=ascii)
 
@@ -192,8 +198,8 @@ class _Description:
         is_own = callable(value) and is_application(type(value).__module__, ())
         if is_own or isinstance(value, partial) or inspect.isroutine(value):
             return self._callable(value)
-        if _is_frozen(type(value)) and not is_library(type(value).__module__):
-            return self._describe_by_name(_fields_of(value))
+        if is_frozen(type(value)) and not is_library(type(value).__module__):
+            return self._describe_by_name(instance_fields(value))
         return None
 
     def _describe_by_name(self, values: dict[str, object]) -> list[object]:
@@ -234,7 +240,7 @@ class _Description:
         state = _assigned_by(methods) | (_assigned_by(others) - _named_by(methods))
         # The identity of a built-in base class has its settings, without keys and local paths.
         state |= _assigned_by(it for it in constructors if not _is_own(it))
-        fields = self._describe_by_name(_without(_fields_of(instance), state))
+        fields = self._describe_by_name(_without(instance_fields(instance), state))
         return self._methods([*methods, *constructors]), fields
 
     def _methods(self, functions: Iterable[FunctionType]) -> list[object]:
@@ -247,7 +253,7 @@ def _is_own(function: FunctionType) -> bool:
     return not is_library(function.__globals__.get("__name__") or "__main__")
 
 
-def _is_frozen(kind: type) -> bool:
+def is_frozen(kind: type) -> bool:
     """Return True for a frozen dataclass, struct or pydantic model."""
     options = getattr(kind, "__dataclass_params__", None) or getattr(
         kind, "__struct_config__", None
@@ -264,7 +270,7 @@ def _without(values: dict[str, object], names: set[str]) -> dict[str, object]:
     return {name: value for name, value in values.items() if name not in names}
 
 
-def _fields_of(instance: object) -> dict[str, object]:
+def instance_fields(instance: object) -> dict[str, object]:
     """Return the attributes of an object and of its classes, without methods and cached values."""
     fields: dict[str, object] = {}
     cached = set()

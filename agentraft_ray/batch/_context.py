@@ -16,6 +16,7 @@ from agentraft_ray.batch._columns.output_columns import add_output_type
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._reading.input import BatchInput, RowReader
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
+from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Head
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, NonRetryableError
@@ -96,7 +97,9 @@ class BatchContext:
         head.pipeline = coordinator.compiled.plan.spec.name
         head.fingerprint = coordinator.compiled.plan.fingerprint
         head.definition_id = coordinator.compiled.plan.definition_id
-        _use_version(head, coordinator.compiled.version)
+        reached = {name: it.reached for name, it in coordinator.compiled.versions.items()}
+        head.first_code = reached | head.first_code
+        _use_version(head, PipelineVersion.of(coordinator.compiled, head).id)
         add_output_type(head, coordinator.compiled.output_types[-1])
         head.has_key = coordinator.compiled.functions[-1].key is not None
 

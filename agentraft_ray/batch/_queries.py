@@ -142,7 +142,8 @@ async def compare_with(context: BatchContext, table: BatchTable, other: str) -> 
 
 async def _read_version(context: BatchContext, table: BatchTable) -> str:
     compiled = context.compiled
-    return PipelineVersion.of(compiled).id if compiled else (await table.head()).version
+    head = await table.head()
+    return PipelineVersion.of(compiled, head).id if compiled else head.version
 
 
 async def _build_grader(

@@ -220,8 +220,8 @@ class Step:
             whose score exceeds the certified threshold then waits for a human, even if it passes.
             If the step has voters, pass the bound to its `Vote` instead.
         version: A label for the step's behaviour, which is part of the pipeline's fingerprint.
-            Change it when an edit of the step's code, or of the data that it reads, changes its
-            results.
+            Change it when the data, variables or libraries that the step reads change its results.
+            A batch notices edits of the step's code by itself.
         isolate: Pass "process" to run the step in a separate process. Requires a cluster.
         num_cpus: The number of CPUs that Ray reserves for the step. Requires a cluster.
         num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.

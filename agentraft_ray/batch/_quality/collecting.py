@@ -160,7 +160,8 @@ class Collector:
         if not head.is_read:
             assert head.collected is not None
             draw = draw or await self._draw(head.salt, head.collected)
-            await PipelineVersion.of(self.compiled).store(self.table)
+            version = PipelineVersion.of(self.compiled, head)
+            await version.store(self.table, self.compiled.pipeline, code="")
             await self.table.transact(partial(self._add_rows, draw))
         await self._copy_runs()
 

@@ -430,6 +430,7 @@ class _Tally:
             edited=self._edited,
             reused_tools=origin.reused_tools if origin else (),
             live_rows=origin.live_rows if origin else 0,
+            untried_effects=origin.untried_effects if origin else (),
             has_missed_cache=origin is not None and has_missed_cache(self._new.cost, self._rows),
             collections=tuple(filter(None, collections)),
             unfinished=reader.unfinished,

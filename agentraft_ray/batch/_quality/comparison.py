@@ -171,7 +171,8 @@ class BatchComparison:
         edited: The number of rows that are compared at an earlier step, because a reviewer has
             edited or rejected its output.
         reused_tools: The tools and guards' rules that have returned the batch's recorded results in
-            an experiment. Their edits were not tried.
+            an experiment. An edited tool or rule runs instead.
+        untried_effects: The effects whose code was edited, which an experiment never runs.
         live_rows: In an experiment on rows with effects, or on collected rows, the number of rows
             in which a tool or rule has run without a recorded result. It may have seen a world
             that has changed since.
@@ -206,6 +207,7 @@ class BatchComparison:
     rerun: int
     edited: int
     reused_tools: tuple[str, ...]
+    untried_effects: tuple[str, ...]
     live_rows: int
     has_missed_cache: bool
     collections: tuple[str, ...]
@@ -242,14 +244,15 @@ class BatchComparison:
         """Return True if the intervals exclude a loss of this many percentage points.
 
         A loss is a lower share of right outputs, or a higher share of wrong outputs. The result is
-        False while rows have not ended, or drawn rows need a label.
+        False while rows have not ended or drawn rows need a label, and if an effect was edited.
 
         Raises:
             InvalidConfig: `points` is not from 0 to 100.
         """
         if not 0 <= points <= 100:
             raise InvalidConfig(f"The loss must be from 0 to 100 points, got {points!r}.")
-        return not (self.unfinished or self.unlabelled) and self._largest_loss < points
+        is_open = self.unfinished or self.unlabelled or self.untried_effects
+        return not is_open and self._largest_loss < points
 
     @property
     def _largest_loss(self) -> float:
@@ -365,9 +368,12 @@ class BatchComparison:
                 "of later steps count only if they are known."
             )
         if self.reused_tools:
+            names = ", ".join(self.reused_tools)
+            yield f"These unedited tools or rules returned recorded results: {names}."
+        if self.untried_effects:
             yield (
-                "Edits of these tools or rules were not tried, because they returned recorded "
-                f"results: {', '.join(self.reused_tools)}."
+                "The code of these effects may have changed, and an experiment cannot try it: "
+                f"{', '.join(self.untried_effects)}."
             )
         if self.live_rows:
             yield (

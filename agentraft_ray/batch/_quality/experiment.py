@@ -14,7 +14,7 @@ import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.batch._planning.plan_file import PlanFile
 from agentraft_ray.batch._quality.audit_ranks import AuditRanks
 from agentraft_ray.batch._quality.comparer import check_shapes, read_output_shape
+from agentraft_ray.batch._quality.edited_calls import EditedCalls
 from agentraft_ray.batch._quality.own_outputs import read_own_output
 from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, NO_OUTCOME, SAME_VERSION
 from agentraft_ray.batch._quality.recorded_calls import RecordedCalls
@@ -34,6 +35,7 @@ from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.reruns import Reruns
+from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
     BatchSettings,
@@ -117,6 +119,15 @@ class BatchExperiment:
     @property
     def _client(self) -> Client:
         return self.runner.client
+
+    @cached_property
+    def _edited(self) -> EditedCalls:
+        return EditedCalls(self.batch, self.runner.compiled)
+
+    async def _read_tried(self) -> tuple[str, str]:
+        """Return the version and code that a row of the batch would have under the pipeline."""
+        version = PipelineVersion.of(self.runner.compiled, await self.batch.head())
+        return version.id, version.code
 
     async def _check(self, settings: BatchSettings) -> None:
         if type(self.sample) is not int or self.sample < 1:
@@ -205,26 +216,27 @@ class BatchExperiment:
         return table
 
     async def _find_existing(self, head: Head) -> BatchTable | None:
-        compiled = self.runner.compiled
+        present = await self._read_tried()
         for name, own in (await read_experiments(self._client.logs, self.batch.name, head)).items():
             tried = own.origin and (own.origin.version, own.origin.code)
-            if tried == (compiled.version, compiled.code):
+            if tried == present:
                 return BatchTable(self._client.logs, name)
         return None
 
     async def _create(self, table: BatchTable, head: Head) -> None:
         store = self._client.store
-        compiled = self.runner.compiled
         _, [retention] = await store.read_table(
             BATCH_TABLE_PREFIX + self.batch.name, [RETENTION_FIELD]
         )
         await expire_with_batch(store, table.name, self.batch.name)
         await table.create(
             retention=Retention.decode(retention) if retention else None,
-            origin=Origin(self.batch.name, compiled.version, compiled.code),
+            origin=Origin(self.batch.name, *await self._read_tried()),
             salt=head.salt,
             settings=replace(head.settings, canary=0, provider_jobs=False),
         )
+        # The ids of versions must mean the same code in both tables.
+        await table.change_head(lambda own: setattr(own, "first_code", head.first_code))
         await (await Layout.read(self.batch)).store(table)
 
     async def _draw(
@@ -264,7 +276,7 @@ class BatchExperiment:
 
         They include the rows that have run again selectively, because omitting them is a bias.
         """
-        reruns = Reruns((self.runner.compiled.version, self.runner.compiled.code))
+        reruns = Reruns(await self._read_tried())
         tried = list[int]()
         async for chunk in self.batch.scan():
             entries = []
@@ -291,10 +303,10 @@ class BatchExperiment:
 
     async def _count_obstacles(self, rows: Sequence[Entry]) -> Counter[str] | None:
         """Count the drawn rows that cannot be compared by reason, or return None if any can be."""
-        compiled = self.runner.compiled
+        tried = await self._read_tried()
         reasons = Counter[str]()
         for entry in rows:
-            if (entry.version, entry.code) == (compiled.version, compiled.code):
+            if (entry.version, entry.code) == tried:
                 reasons[SAME_VERSION] += 1
             elif not entry.has_ended:
                 reasons["that are being run again"] += 1
@@ -356,7 +368,31 @@ class BatchExperiment:
         if not await self._reuses_results(original):
             return ExperimentScope(allowed)
         calls = await RecordedCalls.read(self._client.logs, self.batch.run_id(original))
-        return await calls.add_results(ExperimentScope(allowed, await calls.read_receipts()))
+        receipts = await calls.read_receipts()
+        names = calls.tools.union(*(receipt.rules for receipt in receipts)) - BUILT_IN_READS
+        # A recorded result would hide an edit, so the edited tools and rules run.
+        edited = {name for name in names if await self._edited.is_edited(original, name)}
+        receipts = tuple(
+            replace(receipt, rules=tuple(rule for rule in receipt.rules if rule not in edited))
+            for receipt in receipts
+        )
+        return await calls.add_results(ExperimentScope(allowed, receipts), edited)
+
+    async def _find_untried_effects(self, table: BatchTable) -> set[str]:
+        """Return the edited effects of the experiment's rows. An experiment runs no effect."""
+        names = set[str]()
+        async for entries in table.scan():
+            positions = await self.batch.find_positions([entry.key for entry in entries])
+            originals = {it.key: it for it in await self.batch.entries([*positions.values()])}
+            for entry in entries:
+                if original := originals.get(entry.key):
+                    shared = {it.name for it in entry.effects} & {
+                        it.name for it in original.effects
+                    }
+                    for name in shared - names:
+                        if await self._edited.is_edited(original, name, is_effect=True):
+                            names.add(name)
+        return names
 
     async def _reuses_results(self, original: Entry) -> bool:
         """Return True if a row's tools would now see another world than in the batch."""
@@ -385,11 +421,14 @@ class BatchExperiment:
                 made = await (await RecordedCalls.read(logs, run_id)).count_reads()
                 reused.update(name for name, _ in made & recorded)
                 live_rows += not BUILT_IN_READS.issuperset(name for name, _ in made - recorded)
+        untried = tuple(sorted(await self._find_untried_effects(table)))
 
         def store(head: Head) -> None:
             assert head.origin is not None
             names = tuple(sorted(reused - BUILT_IN_READS))
-            head.origin = replace(head.origin, reused_tools=names, live_rows=live_rows)
+            head.origin = replace(
+                head.origin, reused_tools=names, live_rows=live_rows, untried_effects=untried
+            )
 
         await table.change_head(store)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -90,13 +90,14 @@ class RecordedCalls:
                     receipts[name, record.arguments] = Receipt(name, record.arguments, data, rules)
         return tuple(receipts.values())
 
-    async def add_results(self, scope: ExperimentScope) -> ExperimentScope:
-        """Return a scope with the results and errors of the tools that can be replaced."""
+    async def add_results(self, scope: ExperimentScope, edited: Collection[str]) -> ExperimentScope:
+        """Return a scope with the results and errors of the unedited tools that can be replaced."""
         results = list[RecordedResult]()
         outer = list[_Call]()
         size = 0
+        unedited = [it for it in self._tool_calls() if it.details.name not in edited]
         # A call ends after the calls inside it, which do not happen if it is replaced.
-        for call in reversed([it for it in self._tool_calls() if it.is_reusable]):
+        for call in reversed([it for it in unedited if it.is_reusable]):
             if not any(_contains(other, call) for other in outer):
                 outer.append(call)
         for call in reversed(outer):

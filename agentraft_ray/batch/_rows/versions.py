@@ -1,4 +1,8 @@
-"""The version of a pipeline: its fingerprint, and the other settings that its steps declare."""
+"""The version of a pipeline in a batch: its fingerprint, its steps' settings, and their code.
+
+The id names a step's code only if it differs from the code with which the batch first ran the step.
+Rows of releases that did not compare code therefore stay current until the next edit.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,14 @@ from typing import Any
 from msgspec import msgpack
 
 from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
-from agentraft_ray._util.version_ids import covers
+from agentraft_ray._util.version_ids import covers, with_code, without_code
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.reached_code import call_digests
+from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
+from agentraft_ray.pipeline import Pipeline
 
-__all__ = ["PipelineVersion", "count_mixed_rows", "has_same_work", "version_after"]
+__all__ = ["PipelineVersion", "calls_field", "count_mixed_rows", "has_same_work", "version_after"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +28,8 @@ class PipelineVersion:
     """The version that rows store.
 
     Attributes:
-        steps: A digest for each step of the settings outside the fingerprint.
-        code: The digest of the steps' code, which is not part of `id`.
+        steps: A digest for each step of the settings outside the fingerprint, and of edited code.
+        code: The digest of the steps' whole modules, which is not part of `id`.
         work: The digests in `steps` without the verifiers of declared children.
     """
 
@@ -33,12 +40,24 @@ class PipelineVersion:
     plan: Plan
 
     @classmethod
-    def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
+    def of(cls, compiled: CompiledPipeline, head: Head) -> PipelineVersion:
+        """Return the version that a pipeline has in the batch with this head."""
+        edited = {
+            name: version.reached
+            for name, version in compiled.versions.items()
+            if head.first_code.get(name, version.reached) != version.reached
+        }
+
+        def add_code(digests: Mapping[str, str]) -> dict[str, str]:
+            return {name: with_code(it, edited.get(name)) for name, it in digests.items()}
+
+        work, _, checks = compiled.version.partition(".")
+        code = short_digest(sorted(edited.items())) if edited else None
         return cls(
-            compiled.version,
-            compiled.step_settings,
+            f"{with_code(work, code)}.{checks}",
+            add_code(compiled.step_settings),
             compiled.code,
-            compiled.work_settings,
+            add_code(compiled.work_settings),
             compiled.plan,
         )
 
@@ -56,17 +75,18 @@ class PipelineVersion:
         """Return the version of a row that has run under `ids`, and continues under this one."""
         return ids if self.id in ids.split("+") else f"{ids}+{self.id}"
 
-    async def store(self, table: BatchTable) -> None:
-        """Store the digests of the steps, so that later versions can be compared with them."""
-        field = f"v{self.id}"
+    async def store(self, table: BatchTable, pipeline: Pipeline, code: str) -> None:
+        """Store the digests with which later versions are compared. `code` is the `Entry.code`."""
+        calls = calls_field(self.id, code)
 
         async def write(transaction: Transaction) -> None:
-            transaction.writes[field] = msgpack.encode(self.steps)
+            transaction.writes[f"v{self.id}"] = msgpack.encode(self.steps)
             transaction.writes[f"p{self.id}"] = msgpack.encode(self.plan.spec)
+            transaction.writes[calls] = msgpack.encode(call_digests(pipeline))
             if self.work != self.steps:
                 transaction.writes[f"w{self.id}"] = msgpack.encode(self.work)
 
-        if not (await table.read([f"p{self.id}"]))[1]:
+        if not (await table.read([calls]))[1]:
             await table.transact(write)
 
     async def find_changed_steps(self, table: BatchTable, ids: str) -> set[str]:
@@ -95,6 +115,11 @@ class PipelineVersion:
         return changed
 
 
+def calls_field(version: str, code: str) -> str:
+    """Return the field with the `call_digests` of the rows that have this version and code."""
+    return f"calls.{version}.{code}"
+
+
 def has_same_work(ids: str, version: str) -> bool:
     """Return True if a row's version differs from `version` in nothing but its checks."""
     work = version.partition(".")[0]
@@ -108,5 +133,9 @@ def count_mixed_rows(head: Head, version: str) -> int:
 
 def version_after(entry: Entry, claims: Mapping[str, int]) -> str:
     """Return a row's version, with the versions that have claimed its run since it was read."""
-    added = (version for version, position in claims.items() if position >= entry.log_index)
-    return "+".join(dict.fromkeys([*entry.version.split("+"), *added]))
+    own = entry.version.split("+")
+    known = {*map(without_code, own)}  # A claim does not name the code.
+    added = (
+        it for it, position in claims.items() if position >= entry.log_index and it not in known
+    )
+    return "+".join(dict.fromkeys([*own, *added]))

@@ -13,7 +13,6 @@ from dataclasses import replace as replace_field
 from msgspec.structs import replace
 
 from agentraft_ray._engine.decided_values import may_continue
-from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._display import leftovers
 from agentraft_ray.batch._exporting.export import input_urls
@@ -66,7 +65,7 @@ class CommandExecutor:
 
     async def plan(self, table: BatchTable, command: BatchCommand) -> BatchPlan:
         """Return the plan of a command without applying it."""
-        version = PipelineVersion.of(command.coordinator.compiled) if command.coordinator else None
+        version = await _read_version(table, command.coordinator)
         planning = self._open_planner(table, command, version, may_stream=False, is_dry=True)
         async with planning as (planner, _):
             plan = await planner.plan()
@@ -82,7 +81,7 @@ class CommandExecutor:
         """Plan a command, apply the plan, and run the rows."""
         context = self._context
         coordinator = command.coordinator
-        version = PipelineVersion.of(coordinator.compiled) if coordinator else None
+        version = await _read_version(table, coordinator)
 
         def on_head(head: Head) -> None:
             if progress is not None:
@@ -134,8 +133,6 @@ class CommandExecutor:
             context.source = None
             self._is_consumed = False
         _warn_about(status)
-        if command.filters and command.filters.get("stale"):
-            await _warn_about_other_code(table, version)
         if progress is not None:
             progress(status)
         return status
@@ -245,7 +242,7 @@ class CommandExecutor:
             redo=command.redo,
             settings=context.merge_settings(head),
             is_version_chosen=is_chosen,
-            new_checks=await self._read_new_checks(table, coordinator, current),
+            new_checks=await self._read_new_checks(table, coordinator, version, current),
             shows_progress=context.shows_progress,
             sample=command.sample,
             compiled=coordinator.compiled if coordinator else None,
@@ -269,15 +266,18 @@ class CommandExecutor:
                 )
 
     async def _read_new_checks(
-        self, table: BatchTable, coordinator: CoordinatorPort | None, current: str
+        self,
+        table: BatchTable,
+        coordinator: CoordinatorPort | None,
+        version: PipelineVersion | None,
+        current: str,
     ) -> NewChecks | None:
         logs = self._context.client.logs
         if coordinator is not None:
-            return NewChecks(
-                logs, table, PipelineVersion.of(coordinator.compiled), coordinator.compiled
-            )
-        version = await PipelineVersion.read(table, current)
-        return None if version is None else NewChecks(logs, table, version, None)
+            assert version is not None
+            return NewChecks(logs, table, version, coordinator.compiled)
+        stored = await PipelineVersion.read(table, current)
+        return None if stored is None else NewChecks(logs, table, stored, None)
 
     def _announce(self, plan: BatchPlan, on_plan: Callable[[BatchPlan], None] | None) -> None:
         context = self._context
@@ -329,20 +329,12 @@ def _note_start(
             head.expected = None if others or command.sample else reader.total
 
 
-async def _warn_about_other_code(table: BatchTable, version: PipelineVersion) -> None:
-    count = 0
-    async for entries in table.scan(skips_missing=True):
-        count += sum(
-            row.live_version == version.id and row.code != version.code and not row.is_gone
-            for row in entries
-        )
-    if count:
-        _log.warning(
-            "Batch %s: %s results of other code, because only a new version makes a row "
-            "stale. To run them again, set a new version= on the edited step.",
-            table.name,
-            format_count(count, "row keeps", "rows keep"),
-        )
+async def _read_version(
+    table: BatchTable, coordinator: CoordinatorPort | None
+) -> PipelineVersion | None:
+    if coordinator is None:
+        return None
+    return PipelineVersion.of(coordinator.compiled, await read_head(table, may_be_new=True))
 
 
 def _warn_about(status: BatchStatus) -> None:

@@ -58,7 +58,7 @@ async def _drive(
 ) -> BatchStatus:
     """Run rows in the experiment's own table."""
     context = BatchContext(client, table.name, coordinator)
-    version = PipelineVersion.of(coordinator.compiled)
+    version = PipelineVersion.of(coordinator.compiled, await table.head())
 
     def on_head(head: Head) -> None:
         if progress is not None:

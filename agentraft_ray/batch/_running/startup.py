@@ -24,7 +24,7 @@ from agentraft_ray.batch._rows.limits import publish_budget
 from agentraft_ray.batch._rows.versions import PipelineVersion, count_mixed_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.checkpoint._log.lease import Owner
-from agentraft_ray.errors import MissingExtra, StoreError
+from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreError
 
 __all__ = ["check_version", "driving", "find_name_risks", "note_input", "warn_if_archived"]
 
@@ -53,19 +53,25 @@ async def driving(
         reject(context.name, await find_name_risks(table, allow))
         await warn_if_archived(context, stored)
         await table.create()
-    await version.store(table)
+    await version.store(table, coordinator.compiled.pipeline, version.code)
     async with Owner(context.client.store, context.client.lease_ttl_s, "batch-") as owner:
         ended = await table.find_ended_drivers(stored)
         is_driven = len(ended) < len(stored.drivers)
 
-        has_new_code = False
+        has_unknown_edit = False
 
         def start(head: Head) -> None:
-            nonlocal has_new_code
-            # A new version has its own message, because it makes rows stale.
-            has_new_code = head.code != version.code and version.id in head.versions
+            nonlocal has_unknown_edit
+            # Releases before `first_code` stored only a digest of whole modules.
+            is_edited = head.code != version.code and version.id in head.versions
+            has_unknown_edit = is_edited and not head.first_code
             head.code = version.code
             context.configure(head, coordinator)
+            if head.version != version.id:
+                raise InvalidConfig(
+                    f"Batch {context.name!r} has just been started with other code. Run the "
+                    "command again."
+                )
             head.definition = msgpack.encode(importable_part(coordinator.compiled))
             if "mixed_versions" in allow:
                 head.mixed_version = version.id
@@ -76,12 +82,11 @@ async def driving(
             on_start(head)
 
         head = await table.change_head(start)
-        if has_new_code:
+        if has_unknown_edit:
             _log.warning(
-                "Batch %s: The code of its steps has changed since it last ran, and earlier "
-                "results are kept. If the change affects them, set a new version= on the step, "
-                "and retry the stale rows. If it affects only a check, such as a global "
-                "variable that the check reads, pass that value to the check with partial.",
+                "Batch %s: Its modules have changed since an earlier release of AgentRaft ran it, "
+                "and its results are kept. If the change affects them, set a new version= on the "
+                "step, and retry the stale rows. Later edits make rows stale by themselves.",
                 context.name,
             )
         await publish_budget(context.client.logs, table, reconciles=not is_driven)
@@ -92,7 +97,7 @@ async def driving(
 def check_version(context: BatchContext, head: Head, allow: frozenset[Risk]) -> PipelineVersion:
     """Return the version for blocks of rows, which have no plan. Raises PlanRejected."""
     check_may_run(context.name, head)
-    version = PipelineVersion.of(context.require_coordinator().compiled)
+    version = PipelineVersion.of(context.require_coordinator().compiled, head)
     if "mixed_versions" not in allow:
         reject(context.name, find_version_risks(head, version.id))
     unchecked = head.stale(version.id) - count_mixed_rows(head, version.id)

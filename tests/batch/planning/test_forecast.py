@@ -118,14 +118,14 @@ async def test_forecast_without_finished_rows_says_what_is_missing() -> None:
 async def test_forecast_without_a_price_has_tokens_until_priced_rows_have_run() -> None:
     store = InMemoryCheckpointStore()
     rows = documents(*SHORT, *SHORT)
-    async with coordinator_of(reader(rate=None), store=store) as coordinator:
+    async with coordinator_of(reader(rate=None, version="1"), store=store) as coordinator:
         await batch_of(coordinator, rows[:10]).run()
         forecast = await forecast_of(coordinator, rows)
     assert forecast.usd is None
     assert forecast.tokens == pytest.approx(30 * 1_450, rel=0.05)
     assert "Set prices=" in str(forecast)
     assert "$" not in str(forecast)
-    async with coordinator_of(reader(), store=store) as coordinator:
+    async with coordinator_of(reader(version="1"), store=store) as coordinator:
         await batch_of(coordinator, rows[:20]).run()
         forecast = await forecast_of(coordinator, rows)
     assert forecast.usd == pytest.approx(20 * 1_450 * USD_PER_TOKEN, rel=0.05)

@@ -131,7 +131,7 @@ async def test_read_pay_and_read_again(build: Callable[[Bank, str], Any]) -> Non
     found = await bank.compare(build(bank, "1"), build(bank, "2"))
     assert (found.new.shipped, found.differing, bank.reads, bank.balances) == (2, 0, 0, [99, 99])
     assert (found.reused_tools, found.live_rows) == (("balance",), 0)
-    assert "were not tried, because they returned recorded results: balance." in str(found)
+    assert "unedited tools or rules returned recorded results: balance." in str(found)
 
 
 async def test_call_without_a_recorded_result_runs_and_is_counted() -> None:

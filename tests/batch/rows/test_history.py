@@ -64,7 +64,8 @@ async def test_history_counts_each_end_once_across_drivers_restarts_and_retries(
     await run(20)
     await asyncio.gather(run(90), run(90), run(90))
     assert whole((await head_of(store)).history).rows == (80, 0, 10)
-    async with coordinator_of(answer(lambda _: False), store=store) as coordinator:
+    broken.clear()
+    async with coordinator_of(answer(broken.__contains__), store=store) as coordinator:
         await batch_of(coordinator, tickets(90)).retry()
     head = await head_of(store)
     total = whole(head.history)

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, InMemoryCheckpointStore, Step, Vote, agents, keys, llm
-from tests.batch.shop import batch_of, coordinator_of, tickets
+from agentraft_ray import Guard, Step, Vote, agents, keys, llm
+from tests.batch.shop import coordinator_of
 
 
 def version_of(function: Any, **options: Any) -> str:
@@ -146,37 +146,11 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
     unload()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("rules", "version", "warnings"),
-    [
-        (RULES.replace("Hello", "Goodbye"), "", 1),
-        ('# A comment\n\ndef text( ):\n  """The\n  reply."""\n  return ("Hello")', "", 0),
-        (RULES.replace("Hello", "Goodbye"), "2", 0),
-    ],
-)
-async def test_edited_code_warns_once_and_at_each_stale_retry(
-    load: Any, rules: str, version: str, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    store = InMemoryCheckpointStore()
-    await batch_of(coordinator_of(Step("reply", load(RULES)), store=store), tickets(1)).run()
-    edited = coordinator_of(Step("reply", load(rules), version=version), store=store)
-    for count in (2, 3):
-        batch = batch_of(edited, tickets(count))
-        status = await batch.run(allow=["mixed_versions"] if version else [])
-    assert (status.succeeded, status.stale) == (3, len(version))
-    assert caplog.text.count("version=") == warnings
-    assert len({row.code_digest for row in await batch.rows()}) == 1 + ("Goodbye" in rules)
-    for _ in range(2):
-        await batch.retry(stale=True)
-    assert caplog.text.count("1 row keeps results of other code") == 2 * warnings
-
-
 def test_edit_of_a_file_that_is_already_loaded_is_ignored(load: Any, tmp_path: Path) -> None:
     step = Step("reply", load(RULES))
-    before = coordinator_of(step).compiled.code
+    before = coordinator_of(step).compiled.versions
     (tmp_path / "shop_rules.py").write_text("")
-    assert coordinator_of(step).compiled.code == before
+    assert coordinator_of(step).compiled.versions == before
 
 
 @pytest.mark.slow

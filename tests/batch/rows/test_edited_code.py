@@ -1,0 +1,351 @@
+"""Tests of which edits of a step's code make a batch's rows stale, and of what then runs again."""
+
+from __future__ import annotations
+
+import datetime as dt
+import importlib
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, StepContext, wrap
+from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.checkpoint._batches.table import BatchTable
+from agentraft_ray.errors import PlanRejected
+
+pytestmark = pytest.mark.slow
+
+APP = '''
+import datetime
+import logging
+from dataclasses import dataclass
+
+import shop_rules
+import shop_world
+from agentraft_ray import Pipeline, Step
+from shop_rules import fee
+
+log = logging.getLogger("shop")
+DIVISOR = 100
+STARTED = datetime.datetime.now()
+CACHE = {}
+UNUSED = 1
+
+
+@dataclass
+class Total:
+    euros: float
+    note: str = "net"
+
+
+def rounded(value, digits=2):
+    return round(value, digits)
+
+
+class Taxes:
+    share = 0.0
+
+    def add(self, value):
+        return value * (1 + self.share)
+
+    def describe(self):
+        return "Taxes"
+
+
+def unrelated():
+    return UNUSED
+
+
+def lookup(cents):
+    return cents
+
+
+def transfer(euros):
+    shop_world.paid.append(euros)
+    return "paid"
+
+
+async def convert(ctx, bonus=0) -> Total:
+    """Convert the amount."""
+    from shop_late import discount
+
+    shop_world.converted.append(STARTED)
+    cents = CACHE[ctx.run_id] = await ctx.call(lookup, ctx.task.inputs["cents"])
+    euros = cents / DIVISOR * shop_rules.RATES["EUR"] + fee() + bonus - discount()
+    return Total(rounded(Taxes().add(euros)))
+
+
+async def pay(ctx) -> str:
+    return await ctx.once("pay", transfer, ctx.task.inputs["cents"])
+
+
+def is_short(output):
+    return len(output) < 10
+
+
+pipeline = Pipeline([Step("convert", convert), Step("pay", pay, max_retries=2)], "shop")
+'''
+FILES = {
+    "shop_app": APP,
+    "shop_rules": "RATES = {'EUR': 1}\nRATES['USD'] = 2\n\ndef fee():\n    return 0\n",
+    "shop_late": "def discount():\n    return 0\n",
+}
+Edit = list[tuple[str, str]]
+
+HARMLESS: dict[str, Edit] = {
+    "comment": [("DIVISOR = 100", "# Cents per euro\nDIVISOR = 100  # always")],
+    "formatting": [("round(value, digits)", "round(\n        value,\n        (digits),\n    )")],
+    "docstring": [("Convert the amount.", "Return the amount in euros.")],
+    "annotation": [("def rounded(value, digits=2)", "def rounded(value: float, digits: int = 2)")],
+    "log message": [("    cents = CACHE", "    log.info('%s', ctx.run_id)\n    cents = CACHE")],
+    "unrelated function": [("return UNUSED", "return UNUSED + 1")],
+    "unrelated constant": [("UNUSED = 1", "import json\nUNUSED = json.dumps(2)")],
+    "unrelated method": [('return "Taxes"', 'return "VAT"')],
+    "unrelated function of a helper's module": [("def fee", "def other():\n    pass\ndef fee")],
+    "moved helper": [
+        (
+            "def rounded(value, digits=2):\n    return round(value, digits)",
+            "from shop_rules import rounded",
+        ),
+        ("def fee", "def rounded(value, digits=2):\n    return round(value, digits)\ndef fee"),
+    ],
+    "renamed step function": [("def convert", "def in_euros"), (", convert)", ", in_euros)")],
+    "limit": [("max_retries=2", "max_retries=5")],
+    "atomic": [
+        ('transfer, ctx.task.inputs["cents"]', 'transfer, ctx.task.inputs["cents"], atomic=True')
+    ],
+}
+HARMFUL: dict[str, Edit] = {
+    "step": [("+ bonus", "+ bonus + 1")],
+    "helper": [("round(value, digits)", "round(value, digits) + 1")],
+    "constant": [("DIVISOR = 100", "DIVISOR = 10")],
+    "default of the step": [("bonus=0", "bonus=1")],
+    "default of a helper": [("digits=2", "digits=-1")],
+    "imported helper": [("def fee():\n    return 0", "def fee():\n    return 1")],
+    "helper that the step imports": [
+        ("def discount():\n    return 0", "def discount():\n    return 1")
+    ],
+    "entry of a dict": [("{'EUR': 1}", "{'EUR': 3}")],
+    "later entry of a dict": [("RATES['USD']", "RATES['EUR']")],
+    "method": [("(1 + self.share)", "(2 + self.share)")],
+    "constant of a class": [("share = 0.0", "share = 0.2")],
+    "default of an output's field": [('"net"', '"gross"')],
+    "tool": [("    return cents", "    return 2 * cents")],
+}
+
+
+@dataclass
+class Shop:
+    """The application's files, its store, and the calls that it has made."""
+
+    root: Path
+    monkeypatch: pytest.MonkeyPatch
+    store: InMemoryCheckpointStore = field(default_factory=InMemoryCheckpointStore)
+    converted: list[object] = field(default_factory=list)
+    paid: list[float] = field(default_factory=list)
+    releases: int = 0
+
+    def write(self, edit: Edit = ()) -> Path:
+        """Write the files into a new folder."""
+        self.releases += 1
+        folder = self.root / f"release{self.releases}"
+        folder.mkdir()
+        assert all(any(old in text for text in FILES.values()) for old, _ in edit)
+        for name, original in FILES.items():
+            text = original
+            for old, new in edit:
+                text = text.replace(old, new) if old in original else text
+            (folder / f"{name}.py").write_text(text)
+        return folder
+
+    def release(self, edit: Edit = (), rows: int = 2) -> AsyncBatch:
+        unload()
+        self.monkeypatch.syspath_prepend(self.write(edit))
+        self.monkeypatch.setitem(sys.modules, "shop_world", self)
+        coordinator = wrap(importlib.import_module("shop_app").pipeline, store=self.store)
+        table = [{"id": number, "cents": 520} for number in range(rows)]
+        return coordinator.batch(table, name="june", id_column="id", goal="Pay").aio
+
+
+def unload() -> None:
+    for name in FILES:
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield Shop(tmp_path, monkeypatch)
+    unload()
+
+
+async def totals(batch: AsyncBatch) -> list[object]:
+    client = batch._client
+    return [(await client.result(row.run_id)).steps[0].output for row in await batch.rows()]
+
+
+@pytest.mark.parametrize("edit", HARMLESS.values(), ids=HARMLESS)
+async def test_harmless_edit_makes_no_row_stale(shop: Shop, edit: Edit) -> None:
+    await shop.release().run()
+    status = await shop.release(edit, rows=3).run()
+    assert (status.succeeded, status.stale) == (3, 0)
+    assert (len(shop.converted), len(shop.paid)) == (3, 3)
+
+
+@pytest.mark.parametrize("edit", HARMFUL.values(), ids=HARMFUL)
+async def test_harmful_edit_makes_all_rows_stale(shop: Shop, edit: Edit) -> None:
+    first = shop.release()
+    await first.run()
+    old = str(await totals(first))
+    with pytest.raises(PlanRejected, match="2 rows belong to another version"):
+        await shop.release(edit, rows=3).run()
+    batch = shop.release(edit)
+    assert (await batch.run()).stale == 2
+    assert len(shop.converted) == 2
+    status = await batch.retry(stale=True)
+    assert (status.succeeded, status.stale) == (2, 0)
+    assert str(await totals(batch)) != old
+    assert (len(shop.converted), len(shop.paid)) == (4, 2)
+    assert (await shop.release(edit, rows=3).run()).stale == 0
+
+
+async def test_only_the_edited_step_runs_again(shop: Shop) -> None:
+    await shop.release().run()
+    edit = [('return await ctx.once("pay"', 'return "Now " + await ctx.once("pay"')]
+    batch = shop.release(edit)
+    await batch.retry(stale=True)
+    assert [row.output for row in await batch.rows()] == ["Now paid"] * 2
+    assert (len(shop.converted), len(shop.paid)) == (2, 2)
+    assert (await shop.release().run()).stale == 2
+
+
+async def test_undone_edit_makes_rows_current_again(shop: Shop) -> None:
+    await shop.release().run()
+    assert (await shop.release(HARMFUL["step"]).run()).stale == 2
+    assert (await shop.release().run()).stale == 0
+
+
+async def test_edited_check_only_checks(shop: Shop) -> None:
+    checked = [("max_retries=2", "verifier=is_short")]
+    await shop.release(checked).run()
+    plan = await shop.release([*checked, ("< 10", "< 20")]).plan("retry", stale=True)
+    assert (plan.checked, plan.again) == (2, 0)
+
+
+async def test_rows_without_a_digest_are_current_until_the_next_edit(shop: Shop) -> None:
+    batch = shop.release()
+    await batch.run()
+    table = BatchTable(batch._client.logs, "june")
+    await table.change_head(lambda head: setattr(head, "first_code", {}))
+    assert (await shop.release(HARMFUL["step"]).run()).stale == 0
+    assert (await shop.release(HARMFUL["helper"]).run()).stale == 2
+
+
+def test_script_and_import_have_one_digest(shop: Shop) -> None:
+    end = "from agentraft_ray import wrap\n"
+    end += "print([it.reached for it in wrap(pipeline).compiled.versions.values()])"
+    digests = set()
+    for arguments in (["shop_app.py"], ["-c", "import shop_late, shop_app"]):
+        folder = shop.write()
+        (folder / "shop_world.py").touch()
+        (folder / "shop_app.py").write_text(APP + end)
+        digests.add(subprocess.check_output([sys.executable, *arguments], cwd=folder))
+    assert len(digests) == 1
+
+
+@pytest.mark.parametrize(
+    ("edit", "reused", "differing", "untried"),
+    [
+        (HARMFUL["default of a helper"], ("lookup",), 0, ()),
+        (HARMFUL["tool"], (), 0, ()),
+        ([("paid.append(euros)", "paid.append(100 * euros)")], ("lookup",), 0, ("pay",)),
+    ],
+)
+async def test_experiment_reuses_only_unedited_code(
+    shop: Shop, edit: Edit, reused: tuple[str, ...], differing: int, untried: tuple[str, ...]
+) -> None:
+    await shop.release().run()
+    found = await shop.release(edit).experiment(read_only=["lookup"])
+    assert (found.reused_tools, found.untried_effects) == (reused, untried)
+    assert (found.differing, len(shop.paid)) == (differing, 2)
+    assert found.excludes_loss(100) is not bool(untried)
+
+
+def divide(divisor: object, _: StepContext) -> str:
+    return f"1/{divisor}"
+
+
+def closure(divisor: Any) -> Callable[..., str]:
+    doubled = 2 * divisor
+    started = dt.datetime.now(dt.UTC)
+    return lambda _: f"1/{doubled} since {started}"
+
+
+def default(divisor: object) -> Callable[..., str]:
+    return lambda _, divisor=divisor: f"1/{divisor}"
+
+
+class Divider:
+    def __init__(self, divisor: object) -> None:
+        self.divisor = divisor
+        self.calls = 0
+
+    def __call__(self, _: StepContext) -> str:
+        self.calls += 1
+        return f"1/{self.divisor}"
+
+
+def undeclared_child(divisor: object) -> Callable[..., Any]:
+    child = Step("child", default(divisor))
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(child)
+
+    return parent
+
+
+def agent_with_tool(divisor: object) -> Callable[..., Any]:
+    framework = pytest.importorskip("pydantic_ai")
+    from agentraft_ray.agents import pydantic_ai
+
+    def share() -> str:
+        return f"1/{divisor}"
+
+    return pydantic_ai(framework.Agent("test", tools=[share]))
+
+
+def digest_of(function: Any, version: str = "") -> str:
+    coordinator = wrap(Pipeline([Step("divide", function, version=version)]), store="memory")
+    return coordinator.compiled.versions["divide"].reached
+
+
+@pytest.mark.parametrize(
+    "build",
+    [partial(partial, divide), closure, default, Divider, undeclared_child, agent_with_tool],
+)
+def test_bound_values_count_unless_the_step_has_a_version(build: Callable[[Any], Any]) -> None:
+    assert digest_of(build(10)) == digest_of(build(10)) != digest_of(build(100))
+    assert digest_of(build(10), "1") == digest_of(build(100), "1")
+
+
+def test_addresses_and_credentials_do_not_count() -> None:
+    def build(url: str, api_key: str) -> Callable[..., str]:
+        return lambda _: f"{url} {len(api_key)}"
+
+    assert digest_of(build("http://a:1/v1", "old")) == digest_of(build("http://b:2/v1", "new"))
+
+
+def test_notebook_cells_are_followed() -> None:
+    def run_cells(rate: int) -> Any:
+        namespace: dict[str, Any] = {"__name__": "__main__"}
+        for cell in (f"RATE = {rate}", "def rate(): return RATE", "def step(ctx): return rate()"):
+            exec(cell, namespace)
+        return namespace["step"]
+
+    assert digest_of(run_cells(1)) == digest_of(run_cells(1)) != digest_of(run_cells(2))
