@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol
 from msgspec.structs import replace
 
 from agentraft_ray import errors
+from agentraft_ray._protocol.anonymous_errors import describe_ending, without_review
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import (
     Certificate,
@@ -556,9 +557,9 @@ def status_result_of(state: RunState) -> RunResult:
     elif not result.success:
         result.status = "cancelled" if finished.outcome == "cancelled" else "failed"
         result.error_kind = finished.error.kind if finished.error else "AgentRaftError"
-        result.error = (
-            f"{result.error_kind}: {finished.error.message}" if finished.error else finished.outcome
-        )
+        result.error = finished.outcome
+        if finished.error:
+            result.error = f"{result.error_kind}: {describe_ending(finished.error)}"
         result.error_fields = dict(finished.error.fields) if finished.error else {}
         if result.error_fields.get("error_type"):
             result.error_fields["error_type"] = ErrorType(result.error_fields["error_type"])
@@ -583,7 +584,7 @@ def _describe_waiting(result: RunResult, state: RunState, reasons: tuple[Wait, .
     more = "" if reasons == REOPENED else " (resume it when that is resolved)"
     result.error = (
         f"{result.error_kind}: the run has been waiting since {since} for "
-        f"{describe_waits(result.waiting_for)}{more}"
+        f"{describe_waits(list_reasons(map(without_review, result.waits)))}{more}"
     )
 
 

@@ -98,7 +98,9 @@ async def test_cancelled_child_fails_the_waiting_call() -> None:
     async with coordinator_for(furnish, store=store, max_retries=0) as coordinator:
         handle = await coordinator.submit(TASK)
         await Client(store).cancel(await waiting_child(coordinator), by="ann")
-        assert "cancelled by ann" in ((await asyncio.wait_for(handle.result(), 60)).error or "")
+        assert "cancelled by a command" in (
+            (await asyncio.wait_for(handle.result(), 60)).error or ""
+        )
 
 
 async def test_waiting_child_is_cancelled_and_retried_with_parent() -> None:
