@@ -31,6 +31,26 @@ def form(value: str, trailer: str = "") -> bytes:
     return _pdf([f"<<{text}>>" for text in objects], trailer)
 
 
+def merged_forms(*values: str, has_parents: bool) -> bytes:
+    """Return a PDF with one page for each value, whose fields all have one name."""
+    count = range(len(values))
+    fields = " ".join(f"{(5 if has_parents else 4) + 3 * at} 0 R" for at in count)
+    font = "/DR<</Font<</Helv<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>>>>>"
+    objects = [
+        f"/Type/Catalog/Pages 2 0 R/AcroForm<</Fields[{fields}]/NeedAppearances true{font}>>",
+        f"/Type/Pages/Kids[{' '.join(f'{3 + 3 * at} 0 R' for at in count)}]/Count {len(values)}",
+    ]
+    for at, value in enumerate(values):
+        field = f"/FT/Tx/T(total)/V({value})/DA(/Helv 20 Tf 0 g)"
+        link = f"/Parent {5 + 3 * at} 0 R" if has_parents else field
+        objects += [
+            f"/Type/Page/Parent 2 0 R/MediaBox[0 0 200 99]/Annots[{4 + 3 * at} 0 R]",
+            f"/Subtype/Widget/Rect[10 10 190 50]/F 4{link}",
+            f"{field}/Kids[{4 + 3 * at} 0 R]" if has_parents else "",
+        ]
+    return _pdf([f"<<{text}>>" for text in objects], "")
+
+
 def layered(*, is_hidden: bool) -> bytes:
     """Return a PDF of two pages, whose only content is a square in an optional layer."""
     content, state = "/OC /draft BDC 0 0 50 50 re f EMC", "OFF" if is_hidden else "ON"

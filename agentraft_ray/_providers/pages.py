@@ -113,6 +113,7 @@ def page_images(file: File, fit: Fit) -> tuple[Attachment, ...]:
 
 def _render_pages(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
     with open_pdf(data, repr(file)) as document:
+        document.show_fields(number - 1 for number in page_numbers(file))
         for number in page_numbers(file):
             with document.locked_page(number - 1) as page:
                 _check_glyphs(page, f"Page {number} of {file!r}")

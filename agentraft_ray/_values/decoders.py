@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import io
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pypdfium2
@@ -34,6 +35,19 @@ class Pdf(pypdfium2.PdfDocument):  # type: ignore[misc]
         """Report a form in any case, because a page that was copied from one keeps its fields."""
         return int(super().get_formtype() or raw.FORMTYPE_ACRO_FORM)
 
+    def show_fields(self, indexes: Iterable[int]) -> None:
+        """Make the pages with these indexes show the values of their form fields.
+
+        PDFium gives all fields with one name the first value, and merged forms repeat their names.
+        Each field therefore gets a name of its own, in memory.
+        """
+        with _PDFIUM:
+            for index in indexes:
+                with self.locked_page(index) as page:
+                    for position in range(raw.FPDFPage_GetAnnotCount(page)):
+                        _rename_field(page, position, f"{index} {position}")
+            self.init_forms()
+
     @contextlib.contextmanager
     def locked_page(self, index: int) -> Iterator[Any]:
         """Yield a page, and close it because the garbage collector would not hold the lock."""
@@ -41,9 +55,17 @@ class Pdf(pypdfium2.PdfDocument):  # type: ignore[misc]
             yield page
 
 
+def _rename_field(page: Any, position: int, name: str) -> None:
+    annotation = raw.FPDFPage_GetAnnot(page, position)
+    if raw.FPDFAnnot_GetSubtype(annotation) == raw.FPDF_ANNOT_WIDGET:
+        text = ctypes.create_string_buffer(f"{name}\0".encode("utf-16-le"))
+        raw.FPDFAnnot_SetStringValue(annotation, b"T", ctypes.cast(text, raw.FPDF_WIDESTRING))
+    raw.FPDFPage_CloseAnnot(annotation)
+
+
 @contextlib.contextmanager
 def open_pdf(data: bytes, name: str) -> Iterator[Pdf]:
-    """Yield a PDF whose pages show their form fields. Any error becomes `InvalidFile`."""
+    """Yield a PDF. Any error becomes `InvalidFile`."""
     with _decoding(name, PDF):
         with _PDFIUM, _unsupported_features() as features:
             document = Pdf(data)
@@ -56,7 +78,6 @@ def open_pdf(data: bytes, name: str) -> Iterator[Pdf]:
                     )
                 if document.get_formtype() == raw.FORMTYPE_XFA_FULL:
                     raise InvalidFile(f"{name} is an unsupported XFA form. Print it to PDF.")
-                document.init_forms()
                 document.pages = len(document)
                 document.is_encrypted = raw.FPDF_GetSecurityHandlerRevision(document) >= 0
             yield document

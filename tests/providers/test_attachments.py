@@ -27,7 +27,7 @@ from agentraft_ray._providers.pages import FITS, page_images
 from agentraft_ray.errors import InvalidFile
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
-from tests.documents import form, images_in, layered, picture, text_pdf
+from tests.documents import form, images_in, layered, merged_forms, picture, text_pdf
 
 
 def pages(data: bytes) -> list[Any]:
@@ -58,6 +58,15 @@ def test_form_fields_are_rendered_from_any_thread() -> None:
     with ThreadPoolExecutor(8) as threads:
         found = list(threads.map(pages, [form("12.50"), form("")] * 8))
     assert [page.getextrema()[0] < 100 for (page,) in found] == [True, False] * 8
+
+
+@pytest.mark.parametrize("has_parents", [False, True])
+def test_merged_forms_show_their_own_values(has_parents: bool) -> None:
+    values = ("120", "987654", "")
+    merged = merged_forms(*values, has_parents=has_parents)
+    alone = [pages(merged_forms(it, has_parents=has_parents))[0].tobytes() for it in values]
+    assert len(set(alone)) == 3
+    assert [page.tobytes() for page in pages(merged)] == alone
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "TIFF"])
