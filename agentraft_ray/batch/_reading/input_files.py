@@ -28,7 +28,9 @@ _TABLE_FORMATS = {
 }
 _BLOCK_BYTES = 4 * 1024 * 1024
 _WINDOWS_FILES = ("desktop.ini", "thumbs.db")
-_HIDDEN = re.compile(r"(^|/)(\.|_(?![^/]*=[^/]*/))")  # "_day=1/" is a partition.
+# The files of operating systems and tools, and the unfinished output of Spark and Hadoop.
+_HIDDEN = re.compile(r"(^|/)(\.|(_temporary|__MACOSX|__pycache__)/)")
+_UNDERSCORED = re.compile(r"(^|/)_(?![^/]*=[^/]*/)")  # "_day=1/" is a partition.
 
 
 class InputFile(NamedTuple):
@@ -84,8 +86,13 @@ class _RemoteFiles:
         return (entry.path for entry in found if entry.is_file)
 
 
-def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
+def list_files(
+    url: str, select: Callable[[list[str], list[str]], list[str]]
+) -> tuple[list[InputFile], tuple[str, ...]]:
     """Return the files at a path, URL or glob, sorted by name, and the skipped names.
+
+    A name that starts with an underscore may be a camera's photo or a writer's metadata. `select`
+    receives such names and all others, and returns those of the former that are input.
 
     Raises:
         InvalidConfig: There are no files, they belong to a table format, or a link leads outside.
@@ -111,7 +118,9 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
         return [InputFile(Path(root).name, location, partial(system.open, root))], ()
     names = [name for name in names if matches_glob(name.split("/"), pattern)]
     names = [name for name in names if name.rpartition("/")[2].lower() not in _WINDOWS_FILES]
-    visible = [name for name in names if not _HIDDEN.search(name)]
+    shown = [name for name in names if not _HIDDEN.search(name)]
+    plain = [name for name in shown if not _UNDERSCORED.search(name)]
+    visible = sorted(plain + select([*filter(_UNDERSCORED.search, shown)], plain))
     if not visible:
         raise InvalidConfig(
             "The input of a batch must be a file or a non-empty directory, but no files were "
@@ -124,7 +133,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
         InputFile(name, f"{location}/{name}", partial(system.open, f"{root}/{name}"))
         for name in visible
     ]
-    return files, tuple(filter(_HIDDEN.search, names))
+    return files, tuple(sorted({*names} - {*visible}))
 
 
 def _split_glob(url: str) -> tuple[str, list[str]]:

@@ -63,7 +63,6 @@ _SKIPPED_CHARS = 1024 * 1024
 _COMPRESSIONS = (".gz", ".zst", ".zstd")
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
 _DAMAGE = (ValueError, EOFError, zlib.error, OSError)
-_SKIPPING = "Skipping input files whose name or folder starts with . or _: %.500s"
 _FORMATS = {
     ".parquet": "parquet",
     ".pq": "parquet",
@@ -289,8 +288,34 @@ def _are_json_lines(files: list[InputFile]) -> bool:
     return are_lines
 
 
+def _select_underscored(names: list[str], others: list[str]) -> list[str]:
+    """Return the input among names that start with an underscore. See `list_files`.
+
+    Raises:
+        InvalidConfig: Such a file is a table like the others, and may or may not hold rows.
+    """
+    suffixes = {*map(_suffix, others)} - {""}
+    # Writers of tables describe them in files such as _manifest.json.
+    tables = [name for name in names if _format(name) and _suffix(name) != ".json"]
+    if not others:
+        return tables or [name for name in names if type_by_name(name) or _format(name)]
+    if not any(_format(name) and _suffix(name) != ".json" for name in others):
+        return [
+            name
+            for name in names
+            if name not in tables and (type_by_name(name) or _suffix(name) in suffixes)
+        ]
+    if tables:
+        raise InvalidConfig(
+            f"The name of an input table must not start with _, got {tables[0]!r}, which other "
+            "readers would skip. To read it, rename it. To skip it, move it, or pass a glob such "
+            f"as 'FOLDER/[!_]*{_suffix(others[0])}'."
+        )
+    return []
+
+
 def _open_files(url: str, reads: _Reads) -> Source:
-    files, skipped = list_files(url)
+    files, skipped = list_files(url, _select_underscored)
     unknown = [file.name for file in files if _format(file.name) is None]
     ambiguous = [file for file in files if _suffix(file.name) == ".json"]
     # Plain JSON files among other documents are documents too.
@@ -310,8 +335,6 @@ def _open_files(url: str, reads: _Reads) -> Source:
             "be one array, or have several lines with one object each. For one row per document, "
             "pass a folder without tables, or a glob such as 'receipts/*.pdf'."
         )
-    if hidden := [it for it in skipped if _format(it) and (shards or _suffix(it) != ".json")]:
-        _log.warning(_SKIPPING, hidden)
     # Examine every TSV file before the first row runs.
     quoting = {file: _uses_quoting(file, reads) for file in files}
 
@@ -358,9 +381,6 @@ def _rough_total(files: list[InputFile], records: Iterator[Any]) -> int | None:
 
 def _open_documents(url: str, files: list[InputFile], skipped: tuple[str, ...]) -> Source:
     File(url)  # Rejects a query, which the locations of the files would lack.
-    suffixes = {Path(file.name).suffix for file in files} - {""}
-    if hidden := [name for name in skipped if type_by_name(name) or Path(name).suffix in suffixes]:
-        _log.warning(_SKIPPING, hidden)
     return Source(len(files), map(_document, files), skipped)
 
 

@@ -194,3 +194,15 @@ async def test_model_server_reports_the_text_beside_an_image(server: ModelServer
     async with reader(server) as coordinator:
         await batch_of(coordinator, [{"file": picture("red", kind="JPEG")}]).run()
     assert [request.user for request in server.requests] == ["Read "]
+
+
+@pytest.mark.parametrize("others", [[], ["DSC_0001.JPG"]])
+async def test_documents_may_start_with_an_underscore(tmp_path: Path, others: list[str]) -> None:
+    photos = [*others, "_DSC0002.JPG", "_scans/3.png"]
+    for name in (*photos, "._DSC0002.JPG", "__MACOSX/4.png", "_SUCCESS"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(picture("red"))
+    async with wrap(Step("read", lambda _: "Read."), store="memory") as coordinator:
+        batch = coordinator.batch(tmp_path, name="june", goal="Read").aio
+        await batch.run()
+        assert [row.id for row in await batch.rows()] == photos

@@ -43,10 +43,19 @@ async def test_table_format_is_rejected(
         await outputs_of(tmp_path / source)
 
 
-async def test_links_stay_inside_the_input_and_hidden_files_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    for number, name in enumerate(["in/_day=1/a.csv", "other/b.csv", "in/_old/c.csv"]):
+async def test_table_with_an_underscore_is_not_skipped_silently(tmp_path: Path) -> None:
+    for name in ("a.csv", "_SUCCESS", "_manifest.json", "_temporary/0/b.csv", "_plot.png"):
+        write(tmp_path / name, "id\n1\n")
+    assert await outputs_of(tmp_path) == [{"id": "1"}]
+    write(tmp_path / "_b.csv", "id\n2\n")
+    with pytest.raises(InvalidConfig, match=r"'_b\.csv'.*\[!_\]\*\.csv"):
+        await outputs_of(tmp_path)
+    assert await outputs_of(tmp_path / "[!_]*.csv") == [{"id": "1"}]
+    assert await outputs_of(tmp_path / "_*.csv") == [{"id": "2"}]
+
+
+async def test_links_stay_inside_the_input(tmp_path: Path) -> None:
+    for number, name in enumerate(["in/_day=1/a.csv", "other/b.csv", "in/.old/c.csv"]):
         write(tmp_path / name, f"id\n{number}\n")
     (tmp_path / "in/linked").symlink_to(tmp_path / "other")
     (tmp_path / "in/loop").symlink_to(tmp_path / "in")
@@ -54,9 +63,8 @@ async def test_links_stay_inside_the_input_and_hidden_files_are_reported(
         await outputs_of(tmp_path / "in")
     assert await outputs_of(tmp_path / "in/linked") == [{"id": "1"}]
     (tmp_path / "in/linked").unlink()
-    (tmp_path / "in/linked").symlink_to("_old")
+    (tmp_path / "in/linked").symlink_to(".old")
     assert await outputs_of(tmp_path / "in") == [{"_day": "1", "id": "0"}, {"id": "2"}]
-    assert "_old/c.csv" in caplog.text
     (tmp_path / "in/gone.csv").symlink_to("missing.csv")
     with pytest.raises(InvalidConfig, match=r"gone\.csv"):
         await outputs_of(tmp_path / "in")
