@@ -19,12 +19,15 @@ class Parameters:
         owner: The description of the function in messages.
         names: All parameters, except those that a `partial` has set.
         required: The parameters without a default.
+        constants: The parameters whose default is a value, unlike None and "", which only make an
+            argument optional.
     """
 
     owner: str
     names: tuple[str, ...]
     required: tuple[str, ...]
     has_kwargs: bool
+    constants: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -47,7 +50,19 @@ class Parameters:
             tuple(one.name for one in named if one.name not in fixed),
             tuple(one.name for one in named if one.default is one.empty),
             has_kwargs,
+            tuple(one.name for one in named if one.name not in fixed and _is_constant(one.default)),
         )
+
+    def check_constants(self, sources: Mapping[str, Collection[str]]) -> None:
+        """Raise InvalidConfig if a value in `sources` would replace one of the `constants`."""
+        for name in self.constants:
+            for label, names in sources.items():
+                if name in names:
+                    raise InvalidConfig(
+                        f"the parameter {name!r} of {self.owner} has a default, and also names "
+                        f"{label}. To keep the default, rename the parameter. To receive the "
+                        f"value, remove the default, or write {name}=None."
+                    )
 
     def check(self, sources: Mapping[str, Collection[str]]) -> None:
         """Raise InvalidConfig for a name in two sources, or a required name in none.
@@ -75,3 +90,8 @@ class Parameters:
         if self.has_kwargs:
             return dict(values)
         return {name: values[name] for name in self.names if name in values}
+
+
+def _is_constant(default: object) -> bool:
+    is_blank = default is None or (isinstance(default, str) and not default)
+    return not (is_blank or default is inspect.Parameter.empty)

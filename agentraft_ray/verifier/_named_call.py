@@ -34,9 +34,9 @@ class NamedCall:
 
     def check_names(self, steps: Collection[str], inputs: Collection[str]) -> None:
         """Raise InvalidConfig if a parameter is unknown or ambiguous."""
-        self.parameters.check(
-            {"a built-in value": _BUILT_IN, "an input": inputs, "an earlier step": steps}
-        )
+        sources = {"an input": inputs, "an earlier step": steps}
+        self.parameters.check({"a built-in value": _BUILT_IN, **sources})
+        self.parameters.check_constants(sources)
 
     @property
     def may_read_goal(self) -> bool:
