@@ -103,9 +103,11 @@ async def _read_answer(client: Client, row: BatchRow, step: str, trusts_earlier_
         is_trusted = trusts_earlier_steps and not row.outdated
         if is_corrected or is_trusted or len(steps) == 1:
             return row.answer
-    if is_corrected:
-        return (await client.output(row.run_id, step)).value
-    return _UNKNOWN
+    if not is_corrected:
+        return _UNKNOWN
+    value = (await client.output(row.run_id, step)).value
+    # A corrected result is the row's answer, unless an auditor has marked it as wrong.
+    return _UNKNOWN if step == steps[-1] and value is not None else value
 
 
 async def _read_request(client: Client, run_id: str, step: str) -> list[Message] | None:

@@ -12,6 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel
 
 from agentraft_ray import File, Pipeline, Step, llm, wrap
+from agentraft_ray.evaluation import Audit
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples.fine_tuning.data import Example, read_examples
 
@@ -153,6 +154,19 @@ async def test_correction_to_none_is_an_example(server: ModelServer) -> None:
         await batch.run()
         examples = await read_examples(coordinator, "b", "read", int | None)
     assert list_pairs(examples) == [("no number", '{"value": null}')]
+
+
+async def test_correction_that_an_auditor_marked_wrong_is_no_example(server: ModelServer) -> None:
+    async with wrap(Step("read", ask(server, "{text}")), store="memory") as coordinator:
+        batch = coordinator.batch([{"text": "one tea"}], name="b").aio
+        await batch.run()
+        [row] = await batch.rows()
+        await coordinator.correct(row.run_id, Order("coffee"), note="I think so.")
+        audit = Audit(coordinator, "b")
+        await audit.draw(size=1)
+        await audit.label(row.run_id, "wrong")
+        with pytest.raises(ValueError, match="No row"):
+            await read_examples(coordinator, "b", "read", Order)
 
 
 async def test_correction_of_an_earlier_step_is_an_example(server: ModelServer) -> None:

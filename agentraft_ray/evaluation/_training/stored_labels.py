@@ -13,7 +13,7 @@ from agentraft_ray._protocol.impact import AGREED, AT_ONCE
 from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.terminal import ProgressLine, with_progress
-from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.batch._quality.own_outputs import is_untouched
 from agentraft_ray.batch._quality.trained_rows import add_rows
@@ -186,7 +186,12 @@ class BatchSample:
         # A later decision about an output replaces an earlier one.
         decided = {canonical_bytes(one.request.output): one for one in reviews}
         denied = {output for output, one in decided.items() if not one.is_right}
-        accepted = [one for one in reviews if decided[canonical_bytes(one.request.output)].is_right]
+        accepted = [
+            one
+            for one in reviews
+            if decided[canonical_bytes(one.request.output)].is_right
+            and not _is_marked_wrong(row.entry, log, step, encode_output(one.request.output))
+        ]
         entered = accepted[-1].request.output if accepted else ...
         answer, is_right, origin = _right_answer(row, log, step, data)
         if answer is not ... and canonical_bytes(answer) in denied and accepted:
@@ -278,10 +283,19 @@ def _right_answer(
     origin = origin_of(answer, audited)
     if answer is None or origin is None or (audited and audited.is_unsure):
         return ..., None, AUDIT
-    if answer.is_exact or False not in answer.marks.values():
+    is_withdrawn = answer.value and _is_marked_wrong(row.entry, log, step, answer.value)
+    if not is_withdrawn and (answer.is_exact or False not in answer.marks.values()):
         return decode_output(answer.value) if answer.value else ..., None, origin
     mark = digest_output(output, list_effects(row.entry) if is_last else [])
     return ..., answer.marks.get(mark), origin
+
+
+def _is_marked_wrong(entry: Entry, log: StepLog, step: str, output: bytes) -> bool:
+    """Return True if a human has marked a step's output as wrong, even a reviewer's own value."""
+    is_last = log.index == log.state.plan.size - 1
+    answer = entry.right_answer(LAST_STEP if is_last else step)
+    mark = digest_output(output, list_effects(entry) if is_last else [])
+    return answer is not None and answer.marks.get(mark) is False
 
 
 async def reviewed_outputs(client: Client) -> list[LabelledOutput]:
