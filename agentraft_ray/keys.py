@@ -12,6 +12,7 @@ import sqlite3
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
@@ -19,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.blocking import is_async
-from agentraft_ray._values.agreement import FieldKeys
+from agentraft_ray._values.agreement import ANY_ORDER, FieldKeys
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import InvalidPipeline, NonRetryableError
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Key", "exact", "fields", "number", "sql_rows", "text"]
+__all__ = ["Key", "any_order", "exact", "fields", "number", "sql_rows", "text"]
 
 Key = Callable[[Any, Any], object]
 """A function of an output and its task."""
@@ -105,7 +106,7 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
 def exact(output: object, _task: Task | None = None) -> object:
     """Return a key in which case, spacing, and the order and classes of records count.
 
-    Use this key for code, identifiers and ordered lists of records.
+    Use this key for code and identifiers.
     """
     if (values := fields_of(output)) is not None:
         kind = "" if isinstance(output, Mapping) else type(output).__qualname__
@@ -142,6 +143,29 @@ def fields(*names: str, **keys: Key | None) -> Key:
             "Write keys.fields(total=keys.number, summary=None), for example."
         )
     return FieldKeys({**dict.fromkeys(names, exact), **keys}, compares_others=not names)
+
+
+def any_order(key: Key | None = None) -> Key:
+    """Return a key under which the items of a list may have any order, at any depth.
+
+    Everything else is compared as usual, so records still agree by field.
+
+    Args:
+        key: A result of `fields`, for the record or for each row.
+
+    Raises:
+        InvalidPipeline: `key` is another key.
+
+    Examples:
+        >>> key = fields(tags=any_order())
+        >>> key({"tags": ["new", "paid"]}, None) == key({"tags": ["paid", "new"]}, None)
+        True
+    """
+    if key is None:
+        return ANY_ORDER
+    if not isinstance(key, FieldKeys):
+        raise InvalidPipeline(f"keys.any_order must be given keys.fields or nothing, got {key!r}.")
+    return replace(key, ignores_order=True)
 
 
 def sql_rows(

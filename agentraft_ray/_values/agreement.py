@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,7 +16,7 @@ from agentraft_ray._values.classes import fold_text
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
 
-__all__ = ["BLANK", "Comparer", "FieldKeys", "Key", "Node", "compares_fields"]
+__all__ = ["ANY_ORDER", "BLANK", "Comparer", "FieldKeys", "Key", "Node", "compares_fields"]
 
 Key = Callable[[Any, Any], object]
 
@@ -25,15 +25,18 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(frozen=True)
 class FieldKeys:
-    """The result of `keys.fields`.
+    """The result of `keys.fields` and `keys.any_order`.
 
     Attributes:
         keys: The key of each named field, or None if the field is not compared.
         compares_others: Whether the other fields are compared.
+        ignores_order: True if the lists within the value may have any order. None keeps this field
+            out of a step's version.
     """
 
     keys: Mapping[str, Key | None]
     compares_others: bool
+    ignores_order: Literal[True] | None = None
 
     def __call__(self, output: object, task: object) -> bytes:
         return Comparer(task).of_output(output, self).key
@@ -41,6 +44,13 @@ class FieldKeys:
     def compares(self, name: str) -> bool:
         """Return True if a field is compared."""
         return self.keys[name] is not None if name in self.keys else self.compares_others
+
+    def key_of(self, name: str) -> Key | None:
+        """Return the key of a compared field, which inherits `ignores_order`."""
+        key = self.keys.get(name)
+        if not (self.ignores_order and compares_fields(key)):
+            return key
+        return replace(key, ignores_order=True) if isinstance(key, FieldKeys) else ANY_ORDER
 
     def describe_uncompared(self, prefix: str = "") -> Iterator[str]:
         """Describe the fields that are not compared."""
@@ -51,6 +61,9 @@ class FieldKeys:
                 yield prefix + name
             elif isinstance(key, FieldKeys):
                 yield from key.describe_uncompared(f"{prefix}{name}.")
+
+
+ANY_ORDER = FieldKeys({}, compares_others=True, ignores_order=True)
 
 
 def compares_fields(key: Key | None) -> bool:
@@ -78,6 +91,11 @@ class Node(msgspec.Struct, gc=False):
     def has_parts(self) -> bool:
         """Whether the value is a record or a list of records."""
         return self.fields is not None or self.rows is not None
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the order of `rows` counts."""
+        return not (self.overrides and self.overrides.ignores_order)
 
     @property
     def shape(self) -> str | bytes:
@@ -118,15 +136,16 @@ class Comparer:
     def _node(self, value: Any, overrides: FieldKeys | None, *, in_record: bool) -> Node:
         if (fields := fields_of(value)) is not None:
             return self._record(value, fields, overrides)
+        arrange = sorted if overrides and overrides.ignores_order else list
         if isinstance(value, list) and value and all(fields_of(row) is not None for row in value):
             rows = [self._node(row, overrides, in_record=in_record) for row in value]
-            key = _digest("rows", sorted(row.key for row in rows))
+            key = _digest("rows", arrange(row.key for row in rows))
             return Node(value, key, rows=rows, overrides=overrides)
         if isinstance(value, (list, tuple, deque, Set)):
             items = [self._node(item, overrides, in_record=in_record).key for item in value]
-            key = _digest("items", sorted(items) if isinstance(value, Set) else items)
+            key = _digest("items", sorted(items) if isinstance(value, Set) else arrange(items))
             return Node(value, key if items or not in_record else b"")
-        if overrides is not None and value is not None:
+        if overrides is not None and overrides.keys and value is not None:
             raise LookupError(f"keys.fields: the output has no field {min(overrides.keys)!r}")
         if in_record:
             return Node(value, self._plain_field(value))
@@ -162,7 +181,7 @@ class Comparer:
             if missing and (kind or not overrides.compares_others):
                 raise LookupError(f"keys.fields: the output has no field {min(missing)!r}")
             nodes = {
-                name: self._field(item, overrides.keys.get(name))
+                name: self._field(item, overrides.key_of(name))
                 for name, item in fields.items()
                 if overrides.compares(name)
             }

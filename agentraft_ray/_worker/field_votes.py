@@ -192,12 +192,23 @@ class _Merger:
             parts[name] = self.merge(versions, place.field(name))
         return _Merged(alike, parts)
 
-    def _merge_rows(self, votes: _Votes, place: _Place) -> _Merged:
+    def _align_in_agreed_order(self, votes: _Votes) -> list[_Votes] | None:
+        """Return the versions of each row, or None if the voters dispute the order of the rows."""
+        first = next(iter(votes))
+        rows = _align(votes, first)
+        if not votes[first].is_ordered:
+            return rows
+        orders = _find_other_orders(votes, rows)
+        if (winner := self._winner(orders)) is not None and orders[winner]:
+            rows = _align(votes, winner)
+            orders = _find_other_orders(votes, rows)
+            winner = self._winner(orders)
+        return None if winner is None or orders[winner] else rows
+
+    def _merge_rows(self, votes: _Votes, place: _Place) -> Node | _Merged:
+        if (rows := self._align_in_agreed_order(votes)) is None:
+            return self._dispute(votes, place)
         lists = {number: node.rows or [] for number, node in votes.items()}
-        rows = [
-            {number: row.get(index, BLANK) for index, number in enumerate(lists)}
-            for row in align(list(lists.values()))
-        ]
         shapes = [self._agreed_shape(row) for row in rows]
         # A row that the voters read too differently to align would lose once for each version. So
         # rows are dropped only if the voters agree that the remaining number is enough.
@@ -248,6 +259,31 @@ class _Merger:
         if not keeps_classes or isinstance(closest.value, Mapping):
             return fields
         return with_changes(closest.value, fields, removed=own.keys() - fields.keys())
+
+
+def _align(votes: _Votes, first: int) -> list[_Votes]:
+    """Return the versions of each row of several lists, in the order of the list `first`."""
+    numbers = [first, *(number for number in votes if number != first)]
+    indexes = {number: index for index, number in enumerate(numbers)}
+    return [
+        {number: row.get(indexes[number], BLANK) for number in votes}
+        for row in align([votes[number].rows or [] for number in numbers])
+    ]
+
+
+def _find_other_orders(votes: _Votes, rows: Sequence[_Votes]) -> dict[int, tuple[int, ...]]:
+    """Return the order in which each list has the aligned rows, or () if it is their own order."""
+    orders = {}
+    for number, node in votes.items():
+        # A row that no other voter has says nothing about the order.
+        places = {
+            id(row[number]): at
+            for at, row in enumerate(rows)
+            if sum(version is not BLANK for version in row.values()) > 1
+        }
+        order = [places[id(it)] for it in node.rows or [] if id(it) in places]
+        orders[number] = () if order == sorted(order) else tuple(order)
+    return orders
 
 
 def _groups(votes: _Votes) -> list[list[int]]:

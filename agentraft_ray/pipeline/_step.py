@@ -65,8 +65,8 @@ class Vote:
     ends as soon as it cannot succeed. Each sample is stored, and is not repeated after a crash.
 
     Records are compared by field, and their agreed fields are merged. Numbers and dates are
-    compared by value, and text fields without regard to case and spacing. Lists of records may
-    have any order. A reviewer answers only the disputed fields.
+    compared by value, and text fields without regard to case and spacing. The order of a list
+    counts, unless the key is `keys.any_order`. A reviewer answers only the disputed fields.
 
     Without `voters`, each attempt draws up to `max_samples` samples of the same function. This is
     first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030).
@@ -87,8 +87,8 @@ class Vote:
     Attributes:
         voters: A list of stages, each a list of names such as models. A flat list is one stage.
         key: A sync or async function ``key(output, task)``. Outputs with equal keys agree, and
-            None marks an unusable output. See `agentraft_ray.keys`. Only `keys.fields` keeps the
-            vote by field.
+            None marks an unusable output. See `agentraft_ray.keys`. Only `keys.fields` and
+            `keys.any_order` keep the vote by field.
         margin: The lead over every other value that wins. By default, a stage must be unanimous,
             as must a stage with at most this many voters. Several voters need at least 2.
         max_samples: The limit on an attempt's samples if there are no `voters`.

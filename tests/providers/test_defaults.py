@@ -129,15 +129,41 @@ async def test_default_model_is_not_requested_from_another_server(
 
 
 @pytest.mark.parametrize(
-    ("voters", "served", "warnings"), [("abc", "tiny", 1), ("abc", None, 0), ("aaa", "tiny", 0)]
+    ("voters", "served", "agree"),
+    [
+        (["a", "b", "c"], "tiny", False),
+        (["a", "b", "c"], None, True),
+        (["a", "a", "a"], "tiny", True),
+    ],
 )
-async def test_voters_that_share_a_model_cause_one_warning(
-    server: ModelServer,
-    caplog: pytest.LogCaptureFixture,
-    voters: str,
-    served: str | None,
-    warnings: int,
+async def test_voters_that_share_a_model_do_not_agree(
+    server: ModelServer, voters: list[str], served: str | None, agree: bool
 ) -> None:
     server.script = lambda asked: Reply(text="17", fields={"model": served or asked.model})
-    assert (await run(prompt(vote=Vote(voters=[f"openai:{name}" for name in voters])))).success
-    assert caplog.text.count("both answered by the model 'tiny'") == warnings
+    result = await run(prompt(vote=Vote(voters=[f"openai:{name}" for name in voters])))
+    assert result.success is agree
+    assert ("'tiny' has answered both" in str(result.error)) is not agree
+
+
+async def test_voters_agree_again_once_they_have_their_own_models(server: ModelServer) -> None:
+    async with wrap(prompt(vote=Vote(["openai:a", "openai:b"]))) as coordinator:
+        for fallback in ("a", None, "b", None):
+            server.script = lambda asked, it=fallback: Reply(
+                text="17", fields={"model": it or asked.model}
+            )
+            result = await coordinator.run(Task("Read", {"text": "17"}))
+            assert result.success is (fallback is None)
+
+
+async def test_voters_may_give_one_model_different_prompts(server: ModelServer) -> None:
+    server.script = lambda _: Reply(text="17", fields={"model": "tiny"})
+
+    async def judge(ctx: StepContext) -> str:
+        from openai import AsyncOpenAI
+
+        async with AsyncOpenAI() as client:
+            messages: Any = [{"role": "user", "content": f"Be {ctx.voter}."}]
+            reply = await client.chat.completions.create(model="m", messages=messages)
+        return str(reply.choices[0].message.content)
+
+    assert (await run(Step("judge", judge, vote=Vote(["strict", "kind"])))).success

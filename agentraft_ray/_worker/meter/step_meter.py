@@ -8,6 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 
 from agentraft_ray._protocol.messages import Quote
 from agentraft_ray._providers.callers import (
@@ -50,7 +51,7 @@ class StepMeter:
         open: The calls in flight.
         rejection: The error for an incomplete response that could not be raised in the step.
         paused: The errors for the paused turns that the step has not continued.
-        served_model: The model that the latest response has reported, or "".
+        usage: The usage of the latest response, which names the model that has answered.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class StepMeter:
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
-        self.served_model = ""
+        self.usage: ModelUsage | None = None
         self._raised = deque[tuple[object, Exception]](maxlen=_MAX_RAISED)
         self._unreported = Unreported()
         self._lock = threading.RLock()  # The garbage collector may close a stream.
@@ -108,10 +109,10 @@ class StepMeter:
         with self._lock:
             self._unreported.add(cost, usage)
 
-    def note_reply(self, response: ModelResponse) -> None:
+    def note_reply(self, response: ModelResponse, requested_model: str) -> None:
         """Remember the response to a direct call, which step code may fail to parse."""
         self._reply = (None if response.tool_calls else response.text, self._outcomes())
-        self.served_model = response.usage.model if response.usage else ""
+        self.usage = response.usage and replace(response.usage, requested_model=requested_model)
 
     def latest_reply(self) -> str | None:
         """Return the answer to the latest direct call, unless a recorded call has ended since."""
@@ -268,7 +269,7 @@ class _Permit:
     def check(self, response: ModelResponse, *, is_abandoned: bool) -> None:
         if not self._is_answer(response):
             return
-        self._meter.note_reply(response)
+        self._meter.note_reply(response, self._request.model)
         if response.is_complete or not self._is_checked:
             return
         error = response.failure(
