@@ -21,10 +21,12 @@ from agentraft_ray._protocol.records import (
     StageCounts,
     StageUse,
     StepCommitted,
+    Watch,
 )
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["MODEL_SEPARATOR", "AnswerLedger", "combine_answers"]
+__all__ = ["MODEL_SEPARATOR", "AnswerLedger", "combine_answers", "stage_name", "watch_key"]
 
 MODEL_SEPARATOR = " + "
 """The text between the models that gave one answer."""
@@ -47,7 +49,7 @@ class AnswerLedger(msgspec.Struct, gc=False):
 
     def add(self, record: Record, step: int, spec: StepSpec, stage: int, cost: Cost) -> None:
         """Account for a record of a step with voters, which was in `stage` before the record."""
-        name = _name(spec, stage)
+        name = stage_name(spec, stage)
         is_reply = isinstance(record, SampleRecorded | AttemptRejected | AttemptFailed)
         is_first = is_reply and self.reached.get(step) != name
         self._add(name, StageUse(StageCounts(rows=int(is_first)), cost))
@@ -84,7 +86,7 @@ class AnswerLedger(msgspec.Struct, gc=False):
         last = certificate.tally.stage if certificate.tally else 0
         for stage in reversed(range(min(last + 1, len(spec.voters)))):
             if models.intersection(spec.voters[stage]):
-                self._add(_name(spec, stage), StageUse(StageCounts(answered=1)))
+                self._add(stage_name(spec, stage), StageUse(StageCounts(answered=1)))
                 return
 
     def answers(self) -> Answers:
@@ -94,7 +96,13 @@ class AnswerLedger(msgspec.Struct, gc=False):
         return replace(combine_answers(own), stages=self.stages.copy())
 
 
-def _name(spec: StepSpec, stage: int) -> str:
+def watch_key(name: str, watch: Watch) -> str:
+    """Return a short key for a stage of a step, which changes with its model and threshold."""
+    return digest_of_parts(name.encode(), watch.id.encode()).hex()[:8]
+
+
+def stage_name(spec: StepSpec, stage: int) -> str:
+    """Return the name of a stage in `Answers.stages`."""
     return f"{spec.name}: {MODEL_SEPARATOR.join(spec.voters[stage])}"
 
 

@@ -11,6 +11,7 @@ from agentraft_ray._values.output_type import TypedFunction
 from agentraft_ray.pipeline._context import StepContext
 
 if TYPE_CHECKING:
+    from agentraft_ray._protocol.records import Watch
     from agentraft_ray._serving.settings import EngineSettings
 
 __all__ = [
@@ -62,6 +63,10 @@ class OpenedStage(Protocol):
     @property
     def version(self) -> str:
         """A digest of the model and its threshold."""
+
+    @property
+    def watch(self) -> Watch:
+        """The baseline with which a batch compares the model's predictions."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

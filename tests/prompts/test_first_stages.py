@@ -252,6 +252,32 @@ async def test_batch_warns_about_drift(
 
 
 @pytest.mark.usefixtures("no_spot_checks")
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("is_same_command", [False, True])
+async def test_stage_stops_answering_after_its_drift(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, is_child: bool, is_same_command: bool
+) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._FIRST_ROWS", 60)
+    monkeypatch.setattr("agentraft_ray.batch._rows.stage_watch._WINDOW_ROWS", 100)
+    monkeypatch.setattr("agentraft_ray.batch._running.driver._TICK_S", 0.01)
+    child = Step("sort", sort(server))
+
+    async def parent(ctx: StepContext) -> Team:
+        return await ctx.run(child, ctx.task.inputs)
+
+    step = Step("parent", parent, children=[child]) if is_child else child
+    tickets = rows((60, SURE), (130, UNSURE), (5, "billing 0.99 login"))
+    async with shop(step) as coordinator:
+        if not is_same_command:
+            await batch_of(coordinator, tickets[:190], max_concurrency=2).run()
+        batch = batch_of(coordinator, tickets, max_concurrency=2)
+        status = await batch.run()
+        last = (await batch.rows())[190:]
+    assert (status.succeeded, len(status.warnings)) == (195, 1)
+    assert [(row.output, row.model) for row in last] == [("login", LARGE)] * 5
+
+
+@pytest.mark.usefixtures("no_spot_checks")
 @pytest.mark.parametrize("place", ["list", "list of one", "vote", "child", "two models"])
 async def test_adding_a_stage_keeps_the_pilot(server: ModelServer, place: str) -> None:
     def pipeline(first: list[str], **options: Any) -> Step:

@@ -43,6 +43,7 @@ class Account(msgspec.Struct):
         owners: The work in progress of each owner that charges the account.
         steps: The number of measured attempts of each step, and their largest cost.
         prepaid: The `Head.prepaid` of a batch, which `spent` omits.
+        stopped_stages: The `Head.stopped_stages` of a batch.
     """
 
     uid: str
@@ -52,6 +53,7 @@ class Account(msgspec.Struct):
     steps: dict[str, tuple[int, Cost]] = {}
     is_batch: bool = False
     prepaid: Cost = FREE
+    stopped_stages: tuple[str, ...] = ()
 
     @property
     def used(self) -> Cost:
@@ -83,7 +85,7 @@ class Account(msgspec.Struct):
     def decide_attempt(self, step: str) -> Decision:
         """Decide on an attempt. This limits the costs that have no quote, such as `ctx.spend`."""
         if self.is_batch and self.limits.tokens is None and self.limits.usd is None:
-            return "start"  # The account exists only for its prepaid replies.
+            return "start"  # The account exists only for its prepaid replies or stopped stages.
         reserve = self.limits.reserved
         if exhausted := self._find_shortfall(reserve):
             return exhausted
@@ -106,7 +108,7 @@ def larger(one: Cost, other: Cost) -> Cost:
 
 
 def batch_account(logs: RunLogs, batch: str) -> StoredValue[Account]:
-    """Return a batch's account in the store. It exists only with a budget or prepaid replies."""
+    """Return a batch's account in the store. It exists only if its runs must know something."""
     return StoredValue(logs, BATCH_BUDGET_PREFIX + batch, "account", Account)
 
 

@@ -68,6 +68,7 @@ class AccountMeter:
     Attributes:
         balance: The limits and the spending at the last read, or None if there is no budget.
         has_prepaid: Whether the account's batch had ordered any replies at the last read.
+        stopped_stages: The `Account.stopped_stages` at the last read.
         verdicts: The verdicts that hold permits, oldest first.
         writer: The task that sends the pending charges and requests.
     """
@@ -96,6 +97,7 @@ class AccountMeter:
         self._owners_checked_at = 0.0
         self.balance: tuple[BudgetSpec, Cost] | None = None
         self.has_prepaid = False
+        self.stopped_stages: tuple[str, ...] = ()
         self.writer: asyncio.Task[None] | None = None
 
     @property
@@ -281,6 +283,7 @@ class AccountMeter:
                 continue
             self.balance = (account.limits, account.used)
             self.has_prepaid = account.prepaid != FREE
+            self.stopped_stages = account.stopped_stages
             return decisions
 
     async def _open(self, old: Account | None, opening: _Opening, write: bytes) -> Account:

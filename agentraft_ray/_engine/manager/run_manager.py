@@ -31,6 +31,7 @@ from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._engine.prepaid import with_prepaid_reply
 from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler, StoreWork
+from agentraft_ray._engine.stopped_stages import find_abstention
 from agentraft_ray._protocol.budget import within_batch
 from agentraft_ray._protocol.messages import (
     Announce,
@@ -316,6 +317,8 @@ class RunManager(Generic[P]):
                 self.scheduler.executor.verify(run, replace(command, allowance=left))
             elif isinstance(decision, tuple):
                 self.appends.after(self.scheduler.deny, run, command.call, decision)
+            elif event := find_abstention(run.hosted.compiled, command, meter.stopped_stages):
+                self.scheduler.on_reply(run, event, command.step)
             else:
                 replay = replace(command.replay, batch_budget=meter.balance)
                 self.scheduler.executor.run_step(run, replace(command, replay=replay))

@@ -16,6 +16,7 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray._values.agreement import BLANK, Comparer, Key, Node, compares_fields
 from agentraft_ray._values.alignment import align
+from agentraft_ray._values.classes import fold_text
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
@@ -29,6 +30,7 @@ from agentraft_ray.pipeline import Task
 __all__ = [
     "UNKNOWN_STEP",
     "Compare",
+    "InvalidAnswer",
     "differing_fields",
     "differs_in_text",
     "interpret_answer",
@@ -52,6 +54,10 @@ _KINDS: dict[str, tuple[type, ...]] = {
 }
 
 
+class InvalidAnswer(InvalidConfig):
+    """A known answer that no output of its step can equal."""
+
+
 async def matches_answer(
     output: Any,
     answer: Any,
@@ -70,6 +76,7 @@ async def matches_answer(
 
     Raises:
         InvalidConfig: `compare` has returned something other than a bool or None.
+        InvalidAnswer: The answer cannot be converted to the step's type.
         NonRetryableError: The key cannot be computed here, for example without its database.
     """
     if answer is None:
@@ -98,7 +105,32 @@ async def matches_answer(
     if found is None or (_is_record(output) and not records):
         return None
     keys = [await _compute_key_digest(None, reading, comparer) for reading in (*typed, *readings)]
-    return found in keys or if_different
+    if found in keys or is_exact or not is_comparable:
+        return found in keys or if_different
+    # No output could be right, so every version would be graded wrong.
+    if not typed or not any(_has_known_classes(it, step.output_type.shape) for it in readings):
+        raise InvalidAnswer(
+            f"A known answer must be a valid output of the step, got {answer!r:.200}. Correct or "
+            "remove that answer, or pass compare=."
+        )
+    return False
+
+
+def _has_known_classes(value: Any, shape: Shape) -> bool:
+    """Return False if a value is none of the options of a shape, which may lack a Python type."""
+    return not (shape.options and isinstance(value, str)) or value.strip() in shape.options
+
+
+def _in_declared_spelling(value: Any, shape: Shape) -> Any:
+    """Replace each class that differs from a declared one only in case or spacing."""
+    if isinstance(value, dict):
+        return {name: _in_declared_spelling(it, shape.part(name)) for name, it in value.items()}
+    if isinstance(value, list):
+        return [_in_declared_spelling(item, shape.part()) for item in value]
+    if not isinstance(value, str) or value in shape.options:
+        return value
+    alike = [it for it in shape.options if fold_text(str(it)) == fold_text(value)]
+    return alike[0] if len(alike) == 1 else value
 
 
 def _is_comparable(output: Any, readings: list[Any], step: StepFunction) -> bool:
@@ -134,6 +166,8 @@ def interpret_answer(
     If the answer `is_exact`, a human has entered its final form, which no parser may change.
     """
     readings = [_like(output, one) for one in _readings(answer, output)]
+    if not is_exact:
+        readings = [_in_declared_spelling(it, step.output_type.shape) for it in readings]
     typed = []
     for reading in readings:
         with contextlib.suppress(Exception):  # A user's parser may raise anything.
@@ -233,8 +267,11 @@ def _differences(
             parts = found.fields.get(name, BLANK), expected.fields.get(name, BLANK)
             yield from _differences(*parts, (*column, name))
     elif found.rows is not None and expected.rows is not None:
-        for row in align([found.rows, expected.rows]):
-            yield from _differences(row.get(0, BLANK), row.get(1, BLANK), column)
+        pairs = (
+            (row.get(0, BLANK), row.get(1, BLANK)) for row in align([found.rows, expected.rows])
+        )
+        inner = [it for pair in pairs for it in _differences(*pair, column)]
+        yield from inner or [(column, expected.value)]  # Otherwise only the order differs.
     else:
         yield column, expected.value
 

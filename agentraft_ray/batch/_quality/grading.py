@@ -23,6 +23,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFuncti
 from agentraft_ray.batch._quality.answers import (
     UNKNOWN_STEP,
     Compare,
+    InvalidAnswer,
     differs_in_text,
     matches_answer,
 )
@@ -125,6 +126,8 @@ class Grader:
             new = await self._with_grades(entry, answer, await self.read_task(entry, stored))
         except UNGRADABLE:
             return replace(entry, grades=None)
+        except InvalidAnswer as error:
+            raise InvalidAnswer(f"Row {entry.id!r} of batch {self.table.name!r}: {error}") from None
 
         def store(_: Head, now: Entry) -> Entry | None:
             if now != entry:

@@ -16,6 +16,7 @@ from agentraft_ray._util.identity import digest_of_parts, is_experiment
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.experiments import stop_in
+from agentraft_ray.batch._quality.answers import InvalidAnswer
 from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.grading import UNGRADABLE, Grader
 from agentraft_ray.batch._quality.own_outputs import (
@@ -422,7 +423,12 @@ class PairReader:
         """Return the grades of the old and the new side of a row that differs."""
         answer = pair.answer or RightAnswer()
         old = await self._grade_side(pair.old, pair)
-        new = await self._grade_side(pair.new, pair)
+        try:
+            new = await self._grade_side(pair.new, pair)
+        except InvalidAnswer:
+            if old != "right":
+                raise
+            new = "wrong"  # The new version has lost a class.
         if old == new == "right" and pair.has_other_effects:  # A value does not judge effects.
             old = old if pair.old.mark in answer.marks else "unmeasured"
             new = new if pair.new.mark in answer.marks else "unmeasured"

@@ -65,18 +65,21 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
         live = head.charged - head.prepaid
         charged = Cost(live.tokens, live.usd_at_least)
         prepaid = Cost(head.prepaid.tokens, head.prepaid.usd_at_least)
-        # The account also tells the owners of runs to look for prepaid replies.
-        if not head.has_budget and head.prepaid == NOTHING:
+        # The account also tells the owners of runs about prepaid replies and stopped stages.
+        stopped = head.stopped_stages
+        if not (head.has_budget or stopped) and head.prepaid == NOTHING:
             if old is None:
                 return
             await stored.delete()
             continue
         reserve = (settings.reserve.tokens, settings.reserve.usd_at_least, 0.0)
         limits = BudgetSpec(tokens=settings.budget_tokens, usd=settings.budget_usd, reserve=reserve)
-        new = Account(head.uid, limits, charged, is_batch=True, prepaid=prepaid)
+        new = Account(
+            head.uid, limits, charged, is_batch=True, prepaid=prepaid, stopped_stages=stopped
+        )
         if old is not None and old.uid == head.uid:
             spent = larger(old.spent, charged) if reconciles else old.spent
-            new = replace(old, limits=limits, spent=spent, prepaid=prepaid)
+            new = replace(old, limits=limits, spent=spent, prepaid=prepaid, stopped_stages=stopped)
         if new == old or await stored.write(new):
             return
 

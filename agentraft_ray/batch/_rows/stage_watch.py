@@ -1,5 +1,7 @@
 """The watch for drift: a stage that is less sure, or differs more often, than at its baseline.
 
+A stage with a warning answers no further row.
+
 Each test covers the rows since the previous test. Short commands would make those samples too small
 for a slight drift, so every window of 2,000 rows is also tested as a whole. The risk of a false
 alarm is spent in proportion to the rows, and is 5 % for 100,000 rows. See decision 0169.
@@ -12,9 +14,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.answers import watch_key
 from agentraft_ray._protocol.records import DOUBT_SCALE, Answers, StageCounts, StageUse, Watch
 from agentraft_ray._util.intervals import excess_p_value, mean_excess_p_value, percent
-from agentraft_ray.checkpoint._batches.counters import watch_key
 from agentraft_ray.checkpoint._batches.table import Entry, Head, StageWatch
 
 __all__ = ["advance_watch", "check_stages_at_end", "watch_stages"]
@@ -121,8 +123,9 @@ def _idle_warning(name: str, counts: StageCounts) -> str:
     if counts.abstained < counts.rows:
         return ""
     return (
-        f"The stage {name!r} has answered none of its first {counts.rows:,} rows, and so saves "
-        "nothing. Check the log for errors of its server, lower min_probability, or remove it."
+        f"The stage {name!r} has answered none of its first {counts.rows:,} rows, and is no "
+        "longer called in this batch. Check the log for errors of its server, lower "
+        "min_probability, or remove it."
     )
 
 
@@ -149,8 +152,8 @@ def _describe_drift(
     if not findings:
         return ""
     return (
-        f"The input of the stage {name!r} may have drifted. {' '.join(findings)} It may now answer "
-        "wrongly with confidence. Audit the batch, and train on a new sample."
+        f"The input of the stage {name!r} may have drifted. {' '.join(findings)} It answers no "
+        "further row of this batch. Audit the rows that it has answered, and train on a new sample."
     )
 
 

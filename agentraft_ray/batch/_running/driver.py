@@ -26,6 +26,7 @@ from agentraft_ray._result import RunResult
 from agentraft_ray._util.garbage import collecting_rarely
 from agentraft_ray.batch._jobs.stage import JobStage
 from agentraft_ray.batch._planning.planner import check_ids
+from agentraft_ray.batch._quality.answers import InvalidAnswer
 from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import Cause, RowStatus, error_cause
@@ -34,6 +35,7 @@ from agentraft_ray.batch._rows.generations import Generations
 from agentraft_ray.batch._rows.limits import (
     is_failing,
     pause,
+    publish_budget,
     record_end_and_check_limits,
     run_budget,
     start_row_or_pause,
@@ -151,6 +153,7 @@ class BatchDriver:
         self._client = coordinator.client
         self._table = table
         self._head = head
+        self._stopped_stages = head.stopped_stages
         self._on_head = on_head
         self._shortage = ""
         self._outage = ""
@@ -277,6 +280,7 @@ class BatchDriver:
             done.pop().result()
             if self._watched_stages:
                 await self._table.change_head(partial(check_stages_at_end, self._watched_stages))
+                await self._publish_stopped_stages()
             if self._missing is not None:
                 raise self._missing
         finally:
@@ -709,11 +713,20 @@ class BatchDriver:
         if work.entry.answers is not None:
             stages = work.entry.answers.stages.items()
             self._watched_stages.update((name, use.watch) for name, use in stages if use.watch)
+            await self._publish_stopped_stages()
         if work.entry.effects:
             self._concurrency.note_effect()
         if self._starts:
             self._has_changed.set()
-        await self._grader.grade_row(work.entry, work.task)
+        with contextlib.suppress(InvalidAnswer):  # It stops the reports that would use the grade.
+            await self._grader.grade_row(work.entry, work.task)
+
+    async def _publish_stopped_stages(self) -> None:
+        """Tell the owners of the batch's runs about a stage whose drift has just been found."""
+        stopped = (await self._table.head(max_age_s=_TICK_S)).stopped_stages
+        if stopped != self._stopped_stages:
+            self._stopped_stages = stopped
+            await publish_budget(self._client.logs, self._table)
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
         """Record that a row cannot be started, resumed or retried."""
