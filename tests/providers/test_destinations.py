@@ -70,6 +70,20 @@ def declared_child(url: str) -> Step:
     return Step("read", read, children=[child])
 
 
+def undeclared_child(url: str) -> Step:
+    return Step("read", declared_child(url).fn)
+
+
+def prompt_in_a_helper(url: str) -> Step:
+    async def ask(ctx: StepContext) -> str:
+        return await llm("Name the diagnosis: {text}", model="openai:ours", base_url=url)(ctx)
+
+    async def read(ctx: StepContext) -> str:
+        return await ask(ctx)
+
+    return Step("read", read)
+
+
 def agent(url: str) -> Step:
     framework = pytest.importorskip("pydantic_ai")
     from openai import AsyncOpenAI
@@ -97,7 +111,19 @@ def answer(asked) -> Reply:
     return Reply(text="asthma") if asked.model == "ours" else Reply(verdict=PASS)
 
 
-@pytest.mark.parametrize("kind", [prompt, bound_prompt, vote, own_judge, declared_child, agent])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        prompt,
+        bound_prompt,
+        vote,
+        own_judge,
+        declared_child,
+        undeclared_child,
+        prompt_in_a_helper,
+        agent,
+    ],
+)
 async def test_data_goes_only_to_the_named_model(
     providers: Servers, server: ModelServer, kind: Callable[[str], Step]
 ) -> None:
