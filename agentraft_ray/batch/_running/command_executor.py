@@ -38,7 +38,6 @@ from agentraft_ray.batch._running.startup import (
     driving,
     find_name_risks,
     note_input,
-    warn_if_archived,
 )
 from agentraft_ray.batch._status import build_status, read_status
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head
@@ -66,10 +65,12 @@ class CommandExecutor:
     async def plan(self, table: BatchTable, command: BatchCommand) -> BatchPlan:
         """Return the plan of a command without applying it."""
         version = await _read_version(table, command.coordinator)
+        head = await read_head(table, may_be_new=True)
+        risks = await find_name_risks(self._context, table, head, command.allow)
         planning = self._open_planner(table, command, version, may_stream=False, is_dry=True)
         async with planning as (planner, _):
             plan = await planner.plan()
-        return replace_field(plan, stops=plan.stops | await find_name_risks(table, command.allow))
+        return replace_field(plan, stops=plan.stops | risks)
 
     async def execute(
         self,
@@ -179,8 +180,7 @@ class CommandExecutor:
         head = await read_head(table, may_be_new=source is not None and filters is None)
         check_may_run(context.name, head)
         if not head.salt and not is_dry:
-            reject(context.name, await find_name_risks(table, command.allow))
-        await warn_if_archived(context, head)
+            reject(context.name, await find_name_risks(context, table, head, command.allow))
         if coordinator is not None:
             self._check_settings(head, coordinator, has_input=source is not None)
             await coordinator.connection.check_code()

@@ -26,7 +26,7 @@ from agentraft_ray.checkpoint._batches.table import BatchTable, Head
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreError
 
-__all__ = ["check_version", "driving", "find_name_risks", "note_input", "warn_if_archived"]
+__all__ = ["check_version", "driving", "find_name_risks", "note_input"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -50,8 +50,7 @@ async def driving(
     check_may_run(table.name, stored)
     await coordinator.connection.check_code()
     if not stored.salt:
-        reject(context.name, await find_name_risks(table, allow))
-        await warn_if_archived(context, stored)
+        reject(context.name, await find_name_risks(context, table, stored, allow))
         await table.create()
     await version.store(table, coordinator.compiled.pipeline, version.code)
     async with Owner(context.client.store, context.client.lease_ttl_s, "batch-") as owner:
@@ -108,35 +107,39 @@ def check_version(context: BatchContext, head: Head, allow: frozenset[Risk]) -> 
     return version
 
 
-async def find_name_risks(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
-    """Return the reason to stop if a new batch would take the name of an expired batch."""
+async def find_name_risks(
+    context: BatchContext, table: BatchTable, head: Head, allow: frozenset[Risk]
+) -> dict[Risk, str]:
+    """Return the reason to stop if a new batch would take the name of an expired or lost batch."""
     await table.check_retired()
-    if "expired_name" in allow or not await table.has_expired():
+    if "expired_name" in allow:
         return {}
-    return {
-        "expired_name": "An earlier batch with this name has expired, so its rows would run "
-        "again, including their effects. Run only the new rows under another name"
-    }
+    if await table.has_expired():
+        return {
+            "expired_name": "An earlier batch with this name has expired, so its rows would run "
+            "again, including their effects. Run only the new rows under another name"
+        }
+    if not head.salt and await _is_archived(context):
+        return {
+            "expired_name": "The store has no such batch, but its archive has finished rows of "
+            "one. Every row would run and be paid for again, including its effects. Check the "
+            "store's address, restore its backup, use another name"
+        }
+    return {}
 
 
-async def warn_if_archived(context: BatchContext, head: Head) -> None:
-    """Warn once if the batch is new, and the archive has an earlier batch with its name."""
+async def _is_archived(context: BatchContext) -> bool:
+    """Return True if the archive has rows of a batch with this name, which the store lacks."""
     pages = context.client.store.pages
-    if head.salt or pages is None or context.has_searched_archive:
-        return
-    context.has_searched_archive = True
+    if pages is None or context.has_searched_archive:
+        return False
     # New rows can start without the archive.
     with contextlib.suppress(StoreError, MissingExtra, TimeoutError):
         async with asyncio.timeout(_ARCHIVE_SEARCH_S):
-            is_archived = await pages.has_unknown_runs(context.name)
-        if is_archived:
-            _log.warning(
-                "Batch %s: The store has no such batch, but its archive has finished rows of "
-                "one. Every row runs and is paid for again, including its effects. To keep the "
-                "earlier results, stop now, and check the store's address or restore its "
-                "backup.",
-                context.name,
-            )
+            if await pages.has_unknown_runs(context.name):
+                return True
+    context.has_searched_archive = True
+    return False
 
 
 def note_input(head: Head, source: object) -> None:

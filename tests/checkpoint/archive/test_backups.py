@@ -520,29 +520,29 @@ async def test_fork_without_the_logs_is_an_error(start: Wrap, bank: Bank, tmp_pa
 
 
 @pytest.mark.slow
-async def test_empty_store_warns_before_it_pays_again(
-    start: Wrap, bank: Bank, server: TestServer, caplog: pytest.LogCaptureFixture
+async def test_empty_store_stops_before_it_pays_again(
+    start: Wrap, bank: Bank, server: TestServer
 ) -> None:
-    warning = "its archive has finished rows"
     await batch_of(start(), rows()).run()
     await batch_of(start()).delete()
-    await batch_of(start(), rows()).plan()
+    assert not (await batch_of(start(), rows()).plan()).stops
     server.flush()
-    await batch_of(start(), rows(), name="other").plan()
-    assert warning not in caplog.text
+    assert not (await batch_of(start(), rows(), name="other").plan()).stops
 
     seen = []
 
     async def look(_: StepContext) -> str:
-        seen.append(caplog.text.count(warning))
+        seen.append(1)
         return "seen"
 
     step = Step("look", look)
-    await batch_of(start(step), rows(1)).run()
-    server.flush()
-    await start().client.adopt_archive()
-    await batch_of(start(step)).process(rows(1))
-    assert seen == [1, 2]
+    batch = batch_of(start(step), rows(1))
+    assert "expired_name" in (await batch.plan()).stops
+    for run in (batch.run, lambda: batch_of(start(step)).process(rows(1))):
+        with pytest.raises(PlanRejected, match="its archive has finished rows"):
+            await run()
+    assert not seen
+    assert (await batch.run(allow="expired_name")).succeeded == 1
 
 
 @pytest.mark.slow
