@@ -41,7 +41,6 @@ _log = logging.getLogger("agentraft_ray.shadow")
 
 # The maximum number of shadow verdicts in flight. Further outputs are skipped.
 _MAX_SHADOW_VERDICTS = 8
-_MAX_REASONING_CHARS = 300
 _RETRY_AFTER_S = 5.0
 _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 
@@ -156,11 +155,12 @@ class FleetMember:
         elif shadow.passed == live.passed:
             outcome = self._record(rollout, "agreed")
         else:
-            reasoning = (shadow if live.passed else live).reasoning[:_MAX_REASONING_CHARS]
+            # A reasoning may quote the output, and Ray's store is neither encrypted nor erased.
+            error_type = (shadow if live.passed else live).error_type.value
             outcome = self._record(
                 rollout,
                 "newly_rejected" if live.passed else "newly_passed",
-                Disagreement(*where, live.passed, reasoning),
+                Disagreement(*where, live.passed, error_type),
             )
         _log.info(
             "verifier=%s live=%s shadow=%s task=%s step=%s attempt=%d outcome=%s",

@@ -71,14 +71,14 @@ class Disagreement(msgspec.Struct, frozen=True):
         step: The name of the step.
         attempt: The number of the attempt.
         live_passed: Whether the live version passed the output.
-        reasoning: The reasoning of the version that rejected it.
+        error_type: The `ErrorType` with which the other version rejected it.
     """
 
     task_id: str
     step: str
     attempt: int
     live_passed: bool
-    reasoning: str
+    error_type: str = ""
 
 
 class ShadowStatus(msgspec.Struct, frozen=True):
