@@ -25,6 +25,11 @@ _NAMES = {
     **dict.fromkeys(["\times", "\theta", "\text{"], "a tab"),
     "\right": "a carriage return",
 }
+# Further commands. The short ones count only in a formula, because "\nu" may start a line.
+_COMMAND = re.compile(
+    r"(?:\n(?:abla|otin)|\t(?:ilde|riangle|ext[a-z]{2})|\r(?:angle|floor|ceil))(?![A-Za-z])"
+    r"|\$[^$\n]*(?:\n(?:u|e|eq|eg|ot|i)|\t(?:au|an|anh|o|op)|\r(?:ho|m))(?![A-Za-z])[^$\n]*\$"
+)
 _ESCAPE = re.compile(r"[\b\f\0]|\\(?:[bf]|u000[08cC])")
 
 
@@ -39,7 +44,8 @@ def check_escapes(data: Any, prompt: str, row: Sequence[str], ctx: StepContext) 
     `row` includes the texts of the attached files.
     """
     written = "".join(_texts_and_keys(data))
-    for found, name in _NAMES.items():
+    commands = dict.fromkeys(_COMMAND.findall(written), "a control character in a LaTeX command")
+    for found, name in (_NAMES | commands).items():
         if found in written and not _is_in_prompt(found, prompt, row, ctx):
             raise OutputRejected(
                 f"The reply contains {name}. In a JSON string, write each backslash twice, as in "

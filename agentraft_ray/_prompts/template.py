@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Mapping
 from pathlib import PurePath
@@ -92,6 +93,12 @@ def render(template: str, ctx: StepContext, *, needs_input: bool = True) -> list
         raise NonRetryableError(
             f"the prompt must have an input, got blank or null for {', '.join(values)}."
         )
+    if needs_input and values and all(map(_is_location, values.values())):
+        raise NonRetryableError(
+            f"the prompt must have an input, got only the location of a file for "
+            f"{', '.join(values)}. To send its content, pass a folder or File(path). To send the "
+            "name, build the prompt with a function."
+        )
     return [*parts, template[end:], *(it for part in label_files(nested) for it in ("\n", part))]
 
 
@@ -118,10 +125,20 @@ def check_attached(prompt: str, ctx: StepContext) -> None:
             )
 
 
-def _warn_about_path(value: object, placeholder: str) -> None:
+def _is_file_name(value: object) -> bool:
     text = str(value) if isinstance(value, str | PurePath) else ""
     end = (text.partition("?")[0] if text.startswith("http") else text)[-_SUFFIX_CHARS:]
-    if "." in end[:-1] and type_by_name(end):
+    return "." in end[:-1] and bool(type_by_name(end))
+
+
+def _is_location(value: object) -> bool:
+    """Return True for the URL of a document, or for the path of one that exists."""
+    text = str(value) if _is_file_name(value) else ""
+    return bool(re.fullmatch(r"\w+://\S+", text)) or os.path.isfile(text)  # noqa: PTH113 - no error for a long text
+
+
+def _warn_about_path(value: object, placeholder: str) -> None:
+    if _is_file_name(value):
         warn_once(
             "The prompt's {%s} is only the name of a file. To send its content, pass a folder or "
             "File(path).",

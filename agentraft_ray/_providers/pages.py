@@ -210,7 +210,10 @@ def _fit_image(image: Image.Image, fit: Fit) -> Attachment:
     aspect = _pixel_aspect(image)
     least = max(_DRAFT_SHARE * _max_scale(image.size, fit), _MIN_SIDE / max(image.size))
     image.draft(None, (round(image.width * least) or 1, round(image.height * least) or 1))
+    is_negative = _is_negative(image)
     image = _flatten_image(ImageOps.exif_transpose(image))
+    if is_negative:
+        image = ImageOps.invert(image)
     colors = image.getcolors(2)
     is_bilevel = colors is not None and all(color in _BLACK_AND_WHITE for _, color in colors)
     width = image.width / min(aspect, 1)
@@ -219,6 +222,14 @@ def _fit_image(image: Image.Image, fit: Fit) -> Attachment:
     scale = min(1, _max_scale((width, height), fit, pixels))
     size = round(width * scale) or 1, round(height * scale) or 1
     return _encode_image(image, size, fit, is_bilevel=is_bilevel)
+
+
+def _is_negative(image: Image.Image) -> bool:
+    """Return True for a TIFF in which zero is white. Pillow inverts only those of up to 8 bits."""
+    if not isinstance(image, TiffImagePlugin.TiffImageFile):
+        return False
+    is_deep = image.mode.startswith(("I", "F"))
+    return is_deep and image.tag_v2.get(TiffImagePlugin.PHOTOMETRIC_INTERPRETATION) == 0
 
 
 def _flatten_image(image: Image.Image) -> Image.Image:

@@ -14,7 +14,6 @@ from agentraft_ray._serving.encoders.classifier import (
     MEAN_POOLING,
 )
 from agentraft_ray._serving.settings import MAX_PROMPT_TOKENS, EngineSettings, Mode
-from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -135,11 +134,10 @@ def _read_adapter(source: ModelVersion, kind: Mode | None) -> ModelFiles:
             "on the whole model, or merge this one with merge_and_unload() in float32."
         )
     if files.kind == "generate" and _chat_template(source) not in ("", _chat_template(base_source)):
-        warn_once(
-            "The adapter %s has its own chat template, but vLLM uses the template of %s. If they "
-            "format prompts differently, merge the adapter, and save it with its tokenizer.",
-            source.address,
-            base,
+        raise InvalidConfig(
+            f"The adapter {source.address} must have the chat template of {base}, because vLLM "
+            "uses only that one. Merge the adapter, and save it with its tokenizer. If both "
+            "templates format prompts alike, remove the adapter's."
         )
     return replace(files, name=source.name, adapter=Adapter(source, rank))
 

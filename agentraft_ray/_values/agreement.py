@@ -15,6 +15,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._values.classes import fold_text
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.shapes import Shape
 
 __all__ = ["ANY_ORDER", "BLANK", "Comparer", "FieldKeys", "Key", "Node", "compares_fields"]
 
@@ -51,6 +52,16 @@ class FieldKeys:
         if not (self.ignores_order and compares_fields(key)):
             return key
         return replace(key, ignores_order=True) if isinstance(key, FieldKeys) else ANY_ORDER
+
+    def find_unknown(self, shape: Shape) -> Iterator[tuple[str, list[str]]]:
+        """Yield each name that a declared record lacks, with the record's fields."""
+        while shape.kind == "list":
+            shape = shape.part()
+        for name, key in self.keys.items():
+            if shape.parts and name not in shape.parts:
+                yield name, [*map(str, shape.parts)]
+            elif isinstance(key, FieldKeys):
+                yield from key.find_unknown(shape.part(name))
 
     def describe_uncompared(self, prefix: str = "") -> Iterator[str]:
         """Describe the fields that are not compared."""

@@ -17,6 +17,7 @@ _DATA_URL = re.compile(r"data:[\w/.+;=-]*;base64,\Z")
 _MAX_PREFIX_CHARS = 200
 _BASE64 = re.compile(rf"((?:{_DIGIT}{{20,76}}{_LINE_END})*+)({_DIGIT}*+)(={{0,2}})")
 _DECORATION = re.compile("font|icon")
+_IN_MARKUP = re.compile(r"""(?:=|url\(|\]\()\s*\\?["']?data:""")  # HTML, CSS and Markdown
 _BEFORE_FILE = re.compile(r"\W*(?:b['\"])?")  # A table may hold the repr of bytes.
 _AFTER_FILE = re.compile(r"\s*[^\s<>]*\s*")  # The last digits may be damaged, or stay in the text.
 _MIN_CHARS = 80  # A shorter image is a placeholder of one pixel.
@@ -58,20 +59,32 @@ def whole_files(text: str) -> list[File]:
     return []
 
 
+def meant_files(text: str) -> list[File]:
+    """Return the encoded files that a reader of a text is meant to see.
+
+    These are its `whole_files`, or its images and PDFs unless they illustrate a page of markup.
+    """
+    if (whole := whole_files(text)) or _IN_MARKUP.search(text):
+        return whole
+    return [it for it in split_encoded(text) if isinstance(it, File) and has_pages(it.media_type)]
+
+
 def with_markers(text: str, is_attached: Callable[[File], bool]) -> list[str | File]:
     """Return `split_encoded`, with a marker such as ``<image/png file>`` for a file within text.
 
-    Such a file, like the icon of a web page, is kept only if `is_attached` returns True.
+    A file that is none of the `meant_files`, like the icon of a web page, is kept only if
+    `is_attached` returns True.
     """
     parts = split_encoded(text)
     if len(parts) == 1 or whole_files(text):
         return parts
+    meant = meant_files(text)
     found: list[str | File] = []
     texts: list[str] = []
     for part in parts:
         if isinstance(part, str):
             texts.append(part)
-        elif is_attached(part):
+        elif part in meant or is_attached(part):
             found += ["".join(texts), part]
             texts = []
         else:

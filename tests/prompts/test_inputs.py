@@ -131,3 +131,10 @@ async def test_agent_receives_a_marker_for_a_file_within_text() -> None:
     assert await with_loaded_files(prompt_parts(ctx), ctx) == [expected]
     with pytest.raises(NonRetryableError, match="must be text"):
         prompt_of(context({"scan": url}))
+
+
+async def test_document_within_plain_text_is_attached() -> None:
+    url = f"data:application/pdf;base64,{base64.b64encode(form('1')).decode()}"
+    ctx = context({"mail": f"See {url} please"})
+    _, page, _ = await with_loaded_files(prompt_parts(ctx), ctx)
+    assert page.media_type == "image/jpeg"

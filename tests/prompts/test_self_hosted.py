@@ -356,11 +356,12 @@ def test_adapter_of_an_adapter_is_rejected(base: Path, tmp_path: Path, first: st
         city(adapter(tmp_path / "second", tmp_path / first))
 
 
-@pytest.mark.parametrize(("template", "warns"), [("{{ messages }}\n", False), ("### User", True)])
-def test_ignored_chat_template_of_an_adapter_is_reported(
-    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, template: str, warns: bool
-) -> None:
-    tuned = adapter(tmp_path / "tuned", base)
-    (tuned / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
-    city(tuned)
-    assert ("has its own chat template" in caplog.text) is warns
+def test_adapter_must_have_the_chat_template_of_its_base(base: Path, tmp_path: Path) -> None:
+    def save(name: str, template: str) -> Any:
+        tuned = adapter(tmp_path / name, base)
+        (tuned / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+        return tuned
+
+    city(save("same", "{{ messages }}\n"))
+    with pytest.raises(InvalidConfig, match="must have the chat template of"):
+        city(save("other", "### User"))

@@ -83,6 +83,14 @@ def test_transparent_and_16_bit_images_stay_legible() -> None:
     assert pages(data.getvalue())[0].getextrema() == pytest.approx((16, 255), abs=3)
 
 
+def test_16_bit_scan_in_which_zero_is_white_is_no_negative() -> None:
+    scan = Image.frombytes("I;16", (16, 16), b"\xff" * 32 + b"\0" * 480)
+    scan.save(data := io.BytesIO(), "TIFF")
+    black_is_zero, white_is_zero = (struct.pack("<HHIH", 262, 3, 1, it) for it in (1, 0))
+    [page] = pages(data.getvalue().replace(black_is_zero, white_is_zero))
+    assert page.getpixel((8, 0)) < 50 < 200 < page.getpixel((8, 8))
+
+
 @pytest.mark.parametrize("model", ["openai:a", "anthropic:a", "gemini:a", "bedrock:claude"])
 async def test_native_requests_match_the_sdk_types(
     model: str, monkeypatch: pytest.MonkeyPatch
@@ -286,7 +294,7 @@ PAGE = f'<p>Roses</p><img src="{URL}"><p>Water well.</p>'
         ("{value}", PAGE[:400], 0),
         ("{value}", {"pages": [PAGE]}, 0),
         ("{value}", File(PAGE.encode()), 0),
-        ("{value}", f"See {URL.partition(',')[2]} for the logo.", 0),
+        ("{value}", f"See {URL.partition(',')[2]} for the logo.", 1),
         (lambda ctx: f"Rate {ctx.task.inputs['value'][:400]}", PAGE, 0),
         ("Read {value} now.", f" {URL}\n", 1),
         ("{value}", {"scans": [URL], "note": "Paid"}, 1),
@@ -295,7 +303,9 @@ PAGE = f'<p>Roses</p><img src="{URL}"><p>Water well.</p>'
     ],
     ids=range(10),
 )
-async def test_only_a_whole_value_is_attached(prompt: Any, value: Any, images: int) -> None:
+async def test_encoded_file_is_attached_unless_it_is_in_markup(
+    prompt: Any, value: Any, images: int
+) -> None:
     def reply(request: Any) -> Reply:
         is_judge = request.model == "judge"
         return Reply(verdict={"verdict": "PASS", "confidence": 1}) if is_judge else Reply(text="Ok")

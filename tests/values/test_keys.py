@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import NonRetryableError, Task, keys
+from agentraft_ray import NonRetryableError, Step, Task, Vote, keys, llm, wrap
+from agentraft_ray.errors import InvalidPipeline
 
 
 @pytest.mark.parametrize(
@@ -152,3 +153,12 @@ def test_file_that_is_no_database_is_no_disagreement(tmp_path: Path) -> None:
     (tmp_path / "shop.db").write_text("order,amount\n" * 100)
     with pytest.raises(NonRetryableError, match="cannot read"):
         keys.sql_rows(tmp_path / "shop.db")("select 1", None)
+
+
+def test_misspelled_field_of_a_schema_is_rejected() -> None:
+    line = {"type": "object", "properties": {"sku": {"type": "string"}}}
+    schema = {"type": "object", "properties": {"lines": {"type": "array", "items": line}}}
+    read = llm("{goal}", output=schema)
+    vote = Vote(["openai:a", "openai:b"], key=keys.fields(lines=keys.fields(skuu=keys.exact)))
+    with pytest.raises(InvalidPipeline, match="among sku, got 'skuu'"):
+        wrap(Step("read", read, vote=vote))

@@ -163,11 +163,17 @@ class BatchExperiment:
                     row = given[entry.position]
                     if entry.content != row.content:
                         changed.add(entry.key)
-                    else:
-                        answers += row.answer not in (None, entry.answer)
+                    elif entry.answer is None:
+                        answers += row.answer is not None
+                    elif row.answer not in (None, entry.answer):
+                        raise InvalidConfig(
+                            f"The known answers of an experiment must be those of its batch, but "
+                            f"the input has another one for row {entry.id!r}. Run the batch with "
+                            "this input first, which stores the answers."
+                        )
         if answers:
             _log.warning(
-                "Batch %s: The input has %d new or edited answers, which an experiment ignores. "
+                "Batch %s: The input has %d new answers, which an experiment ignores. "
                 "To use them, first run the batch with this input and its present version.",
                 self.batch.name,
                 answers,

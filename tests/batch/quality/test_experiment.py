@@ -297,8 +297,11 @@ async def test_answers_that_the_batch_has_not_read_are_not_ignored_silently(
     await desk.batch(desk.version("b")).experiment()
     assert "answers" not in caplog.text
     desk.rows[0]["gold"] = "loans"
-    await desk.batch(desk.version("c")).experiment()
-    assert "1 new or edited answers" in caplog.text
+    batch = desk.batch(desk.version("c", wrong={0}))
+    with pytest.raises(InvalidConfig, match="another one for row '0'"):
+        await batch.experiment()
+    await batch.run()
+    assert ((await batch.experiment()).broken, len(desk.calls)) == ((), 6)
 
 
 async def test_experiment_inherits_no_decision_note_or_sample() -> None:

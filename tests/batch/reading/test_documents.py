@@ -190,6 +190,16 @@ async def test_path_in_place_of_a_file_is_reported(
     assert caplog.text.count("{scan_path} is only the name of a file") == 1
 
 
+async def test_location_of_a_file_is_no_input(server: ModelServer, tmp_path: Path) -> None:
+    (tmp_path / "a.png").write_bytes(picture("red"))
+    read = llm("Read {scan}", model="openai:a", base_url=server.base_url("openai"))
+    async with wrap(Step("read", read), store="memory") as coordinator:
+        batch = batch_of(coordinator, [{"scan": str(tmp_path / "a.png")}, {"scan": "s3://b/a.pdf"}])
+        await batch.run()
+        assert all("only the location of a file" in row.reason for row in await batch.rows())
+    assert not server.requests
+
+
 async def test_model_server_reports_the_text_beside_an_image(server: ModelServer) -> None:
     async with reader(server) as coordinator:
         await batch_of(coordinator, [{"file": picture("red", kind="JPEG")}]).run()
