@@ -15,10 +15,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import NO_OWNER, Submitted
+from agentraft_ray._engine.connection import NO_OWNER, SUSPEND_S, Submitted
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
-from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest, in_background
 from agentraft_ray._engine.manager import SCAN_INTERVAL_S, RunManager, repeat_scan
 from agentraft_ray._engine.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._engine.window import OnWaiting, RunWait
@@ -32,9 +32,12 @@ from agentraft_ray._util.identity import is_single_run
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.signals import exit_on_stop_signals
 from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_runner import has_outlived_its_step
+from agentraft_ray.checkpoint._default_store import DefaultStore, StoreNotChosen
 from agentraft_ray.checkpoint._log.commands import budget_spec, end_unattended
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
@@ -45,6 +48,7 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._subscriptions import follow
 from agentraft_ray.coordinator._coordinator import background_result
+from agentraft_ray.coordinator._handover import Handover
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -57,6 +61,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline._task import is_own_id
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["LocalConnection"]
@@ -64,8 +69,6 @@ __all__ = ["LocalConnection"]
 _log = logging.getLogger("agentraft_ray")
 
 T = TypeVar("T")
-
-_INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release its run.
 
 
 class _Host:
@@ -75,6 +78,8 @@ class _Host:
         self.manager = manager
         self.hosted = hosted
         self.background: dict[str, _BackgroundCaller] = {}
+        # The background runs that the end of the event loop has suspended.
+        self.interrupted: dict[str, _BackgroundCaller] = {}
         self.loop = asyncio.get_running_loop()
         self._background_task: asyncio.Task[None] | None = None
         self._has_no_background = asyncio.Event()
@@ -101,9 +106,21 @@ class _Host:
 
     def forget(self, run_id: str, caller: _BackgroundCaller) -> None:
         if self.background.get(run_id) is caller:
+            if caller.is_interrupted:
+                self.interrupted[run_id] = caller
             del self.background[run_id]
         if not self.background:
             self._has_no_background.set()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the background runs are being suspended."""
+        return self._background_task is not None and self._background_task.cancelling() > 0
+
+    def interrupt(self, run_id: str, error: Exception) -> None:
+        """Stop a run if it is active, and report the error to its callers."""
+        if (run := self.manager.runs.get(run_id)) is not None:
+            self.manager.interrupt(run, error)
 
     async def _wait_for_background(self) -> None:
         try:
@@ -126,7 +143,7 @@ class _Host:
             if not self._background_task.cancelling():
                 self._background_task.cancel()
             await asyncio.wait([self._background_task])
-        left = await self.manager.close()
+        left, _ = await asyncio.gather(self.manager.close(), self.hosted.children.release())
         if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
             self.has_no_callers.clear()
             with contextlib.suppress(TimeoutError):
@@ -225,10 +242,17 @@ class _Caller:
                 self._on_waiting = None
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(manager.scheduler.drain_s):
-                        await self._wait()
+                        await self._wait_until_released()
             raise
         finally:
             await self._leave()
+
+    async def _wait_until_released(self) -> None:
+        children = self._host.hosted.children
+        await children.release(self._run_id)
+        await self._wait()
+        # A step may have started another child before its cancellation arrived.
+        await children.release(self._run_id)
 
     def _begin_waiting(self) -> None:
         self._task = asyncio.current_task()
@@ -353,13 +377,16 @@ class _Caller:
 class _BackgroundCaller(_Caller):
     """The caller of a submitted run. It has no task until the run ends or its result is awaited."""
 
-    __slots__ = ("work",)
+    __slots__ = ("context", "hook", "is_interrupted", "work")
     allows_unloading = True
     suspends_run = False
 
     def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None) -> None:
         super().__init__(host, client, run_id, hook, _keep_following)
         self.work: asyncio.Task[RunResult] | None = None
+        self.hook = hook
+        self.context = contextvars.copy_context()
+        self.is_interrupted = False
 
     async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
         created = await super().start(submission)
@@ -408,6 +435,8 @@ class _BackgroundCaller(_Caller):
         super()._begin_waiting()
 
     async def _leave(self) -> None:
+        has_finished = isinstance(self._outcome, RunReport)
+        self.is_interrupted = not has_finished and (self.is_cancelled or self._host.is_ending)
         try:
             await super()._leave()
         finally:
@@ -415,6 +444,8 @@ class _BackgroundCaller(_Caller):
 
     def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
         super()._end(outcome, run)
+        if isinstance(outcome, StoreNotChosen):  # Nobody may ever await the handle.
+            _log.error("%s", outcome, extra={"run_id": self._run_id})
         if self._task is not None:
             self._working()
 
@@ -471,6 +502,7 @@ class LocalConnection:
         self._no_owner = ThrottledWarning()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
+        self._handover = Handover(self._close_host)
 
     async def run(
         self,
@@ -485,7 +517,7 @@ class LocalConnection:
         try:
             host = await self._open()
             caller = _Caller(host, self._client, run_id, hook, on_waiting)
-            submission = self._submission(host, run_id, task, budget, in_background=False)
+            submission = self._submission(host, run_id, task, budget, is_background=False)
             with _marking_run():
                 await caller.start(submission)
         except DurabilityUnverified:
@@ -514,12 +546,13 @@ class LocalConnection:
     ) -> tuple[bool, _BackgroundCaller]:
         """Submit a run, and return whether it was created and the caller that follows it."""
         host = await self._open()
-        submission = self._submission(host, run_id, task, budget, in_background=True)
+        submission = self._submission(host, run_id, task, budget, is_background=True)
+        self._handover.watch(partial(self._take_over, host))
         created = False
         caller = host.background.get(run_id)
         if caller is None or not caller.is_following:
             caller = _BackgroundCaller(host, self._client, run_id, hook)
-            with _marking_run():
+            with _marking_run(), assigned(in_background, True):
                 created = await caller.start(submission)
             return created, caller
         if pending := host.manager.pending.get(run_id):
@@ -532,11 +565,25 @@ class LocalConnection:
     async def resume_all(self, hook: EventHook | None) -> None:
         """Start scanning for runs on the running event loop, unless a scan is active there."""
         host = await self._open()
+        self._handover.watch(partial(self._take_over, host))
         if host.scanner is None or host.scanner.done():
             host.scan_hook = hook
             host.scanner = asyncio.create_task(
                 self._keep_adopting(host), name="resume_all", context=contextvars.Context()
             )
+
+    async def _take_over(self, stopped: _Host) -> None:
+        """Continue the background work of a host whose event loop has stopped."""
+        callers = stopped.interrupted | stopped.background
+        if callers or stopped.scanner is not None:
+            await self._open()
+        if stopped.background and stopped.loop.is_closed():  # Its tasks were never cancelled.
+            await self._client.store.release_lease(stopped.manager.owner.id)
+        if stopped.scanner is not None:
+            await self.resume_all(stopped.scan_hook)
+        for run_id, caller in callers.items():
+            following = self._follow(run_id, None, None, caller.hook)
+            await asyncio.create_task(following, context=caller.context)
 
     async def _keep_adopting(self, host: _Host) -> None:
         owner = host.manager.owner
@@ -556,7 +603,7 @@ class LocalConnection:
             if not manager.holds(run_id):
                 request = RunRequest(run_id, host.hosted, passive=True, is_adoption=True)
                 caller = _BackgroundCaller(host, self._client, run_id, host.scan_hook)
-                with _marking_run():
+                with _marking_run(), assigned(in_background, True):
                     await caller.start(request)
 
     async def wake(self, run_id: str) -> None:
@@ -594,12 +641,20 @@ class LocalConnection:
         task: Task | TaskRecord | None,
         budget: Budget | None,
         *,
-        in_background: bool,
+        is_background: bool,
     ) -> RunRequest[LocalPipeline]:
         if reminder := host.reminders.pop(run_id, None):
             reminder.cancel()
+        store = self._client.store
+        if (
+            isinstance(store, DefaultStore)
+            and isinstance(task, Task)
+            and is_single_run(run_id)
+            and is_own_id(task, run_id)
+        ):
+            store.named_families.add(family_of(run_id))
         if in_evaluation.get() and (
-            self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore)
+            self._mirror is not None or not isinstance(store, InMemoryCheckpointStore)
         ):
             reject_in_evaluation(
                 "start a run in a durable store, which would record stubbed effects as real. A "
@@ -611,8 +666,8 @@ class LocalConnection:
             None if task is None else task_record(task, self._compiled.limits),
             budget=None if budget is None else budget_spec(budget),
             trace=current_trace(),
-            restart=not in_background,
-            passive=in_background and task is None,
+            restart=not is_background,
+            passive=is_background and task is None,
         )
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -661,7 +716,8 @@ class LocalConnection:
                     "run_sync() must not be called inside a running event loop. Use `await "
                     "coordinator.run(task)`."
                 )
-        return run_sync_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
+        with exit_on_stop_signals():
+            return run_sync_loop().run(self._close_after(work), wait_s=SUSPEND_S)
 
     async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
         state = self._state()
@@ -670,10 +726,15 @@ class LocalConnection:
             return await work
         finally:
             state.blocked -= 1
-            if not state.blocked:
-                await self.close()
+            if not state.blocked and not self._handover.has_work:
+                await self._close_host()
 
     async def close(self) -> None:
+        """Suspend the runs of the running event loop and of all loops that have ended."""
+        await self._handover.close()
+        await self._close_host()
+
+    async def _close_host(self) -> None:
         """Suspend the runs of the running event loop, and close the store if it is unused."""
         state = self._state()
         async with state.lock:
@@ -729,6 +790,7 @@ class LocalConnection:
             on_notice=self.notices.send,
         )
         host = _Host(manager, self._make_pipeline())
+        host.hosted.children.interrupt_parent = host.interrupt
         if self._notify is not None:
             from agentraft_ray.coordinator._notify.background import start_notifier  # noqa: PLC0415 - slow import
 

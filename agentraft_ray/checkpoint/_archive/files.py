@@ -290,6 +290,18 @@ class ArchiveFiles:
                 sizes[name] += file.size
         return sizes
 
+    def sort_keys(self) -> dict[str, tuple[str, float]]:
+        """Return a key for each file that sorts older files first, by the file's name.
+
+        An erasure changes the modification time, so that time only orders the files of one second.
+        """
+        keys = {}
+        for file in self.location.files(self.folder):
+            name = file.name.rpartition("/")[2].removesuffix(".parquet")
+            if _NAME.fullmatch(name):
+                keys[name] = (name.partition("-")[0], file.modified_s)
+        return keys
+
     def list_marked(self) -> set[str]:
         """Return the names of the files that are marked as superseded."""
         markers = self.location.files(f"{self.folder}/_superseded")
