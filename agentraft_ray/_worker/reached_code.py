@@ -31,13 +31,16 @@ from agentraft_ray._util.source_digests import (
 from agentraft_ray._util.source_files import SourceFile, file_of_function, file_of_module
 from agentraft_ray._util.source_scopes import Binding, Import, SourceScope, dotted_name
 from agentraft_ray._util.source_summaries import ANY_NAME, summarize
-from agentraft_ray._worker.check_ids import instance_fields, is_frozen
+from agentraft_ray._worker.check_ids import check_ids, instance_fields, is_frozen
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.pipeline._prompt import Prompt
+from agentraft_ray.verifier._base import Verifier
+from agentraft_ray.verifier._combined import leaves_of
+from agentraft_ray.verifier.composite import as_verifier, members_of
 
-__all__ = ["call_digests", "find_call_digest", "step_code_digests"]
+__all__ = ["call_digests", "check_code_digests", "find_call_digest", "step_code_digests"]
 
 # These values say where and as whom a step connects, and differ between machines.
 _CREDENTIAL = re.compile(r"api_?key|token$|secret|password|credential|(?:^|_)port$", re.IGNORECASE)
@@ -65,6 +68,23 @@ def step_code_digests(pipeline: Pipeline) -> dict[str, str]:
         step.name: _reach_step(pipeline, step, counts_values=not step.version).digest
         for step in pipeline.block
     }
+
+
+def check_code_digests(step: Step, general: Verifier | None) -> dict[str, str]:
+    """Return a digest of the code that each check of a step reaches, by the check's id.
+
+    The id covers only the check's own function and arguments.
+    """
+    digests = {}
+    for verifier in (as_verifier(it) for it in (general, step.verifier) if it is not None):
+        for member, key in zip(members_of(verifier), check_ids(verifier), strict=True):
+            reach = _Reach(_Known(frozenset(), frozenset(), False), with_descriptions=False)
+            if digest := reach.add_checks(leaves_of(member)):
+                digests[key] = digest
+    for child in step.children:
+        for inner in child_pipeline(child).block:
+            digests |= check_code_digests(inner, None)
+    return digests
 
 
 def call_digests(pipeline: Pipeline) -> dict[str, str]:
@@ -166,6 +186,16 @@ class _Reach:
         """Add the code of a step and of its declared children."""
         self._add_declared(step)
         self._finish()
+
+    def add_checks(self, checks: Iterable[Verifier]) -> str:
+        """Add the code of the checks that have no version, and return `digest`."""
+        for check in checks:
+            is_own = self._is_own(type(check).__module__)
+            if not (is_own and getattr(check, "version", None) is not None):
+                for function in (*check._functions(), check.verify if is_own else None):
+                    self._add(function, is_step=True)
+        self._finish()
+        return self.digest
 
     def digest_of(self, function: object) -> str:
         """Return the digest of one of the `calls`, with the code that it reaches."""

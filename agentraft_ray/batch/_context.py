@@ -16,7 +16,7 @@ from agentraft_ray.batch._columns.output_columns import add_output_type
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._reading.input import BatchInput, RowReader
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
-from agentraft_ray.batch._rows.versions import PipelineVersion
+from agentraft_ray.batch._rows.versions import PipelineVersion, note_first_code
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Head
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, NonRetryableError
@@ -97,8 +97,7 @@ class BatchContext:
         head.pipeline = coordinator.compiled.plan.spec.name
         head.fingerprint = coordinator.compiled.plan.fingerprint
         head.definition_id = coordinator.compiled.plan.definition_id
-        reached = {name: it.reached for name, it in coordinator.compiled.versions.items()}
-        head.first_code = reached | head.first_code
+        note_first_code(head, coordinator.compiled)
         _use_version(head, PipelineVersion.of(coordinator.compiled, head).id)
         add_output_type(head, coordinator.compiled.output_types[-1])
         head.has_key = coordinator.compiled.functions[-1].key is not None

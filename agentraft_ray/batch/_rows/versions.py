@@ -20,7 +20,14 @@ from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.pipeline import Pipeline
 
-__all__ = ["PipelineVersion", "calls_field", "count_mixed_rows", "has_same_work", "version_after"]
+__all__ = [
+    "PipelineVersion",
+    "calls_field",
+    "count_mixed_rows",
+    "has_same_work",
+    "note_first_code",
+    "version_after",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +49,12 @@ class PipelineVersion:
     @classmethod
     def of(cls, compiled: CompiledPipeline, head: Head) -> PipelineVersion:
         """Return the version that a pipeline has in the batch with this head."""
-        edited = {
-            name: version.reached
-            for name, version in compiled.versions.items()
-            if head.first_code.get(name, version.reached) != version.reached
-        }
+        edited = {}
+        for name in compiled.versions:
+            own = _list_code(compiled, name).items()
+            # A verdict is known only by its check's id, so a check's helper counts as the step's.
+            if parts := sorted(it for it in own if head.first_code.get(it[0], it[1]) != it[1]):
+                edited[name] = short_digest(parts)
 
         def add_code(digests: Mapping[str, str]) -> dict[str, str]:
             return {name: with_code(it, edited.get(name)) for name, it in digests.items()}
@@ -113,6 +121,17 @@ class PipelineVersion:
             work = msgpack.decode(stored) if stored else {}
             changed |= {name for name in names if not covers(self.work[name], work.get(name, ""))}
         return changed
+
+
+def note_first_code(head: Head, compiled: CompiledPipeline) -> None:
+    """Store the code of the steps and checks that a batch has not run before."""
+    for name in compiled.versions:
+        head.first_code = _list_code(compiled, name) | head.first_code
+
+
+def _list_code(compiled: CompiledPipeline, step: str) -> dict[str, str]:
+    version = compiled.versions[step]
+    return {step: version.reached, **version.reached_by_checks}
 
 
 def calls_field(version: str, code: str) -> str:

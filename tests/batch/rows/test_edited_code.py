@@ -85,8 +85,11 @@ async def pay(ctx) -> str:
     return await ctx.once("pay", transfer, ctx.task.inputs["cents"])
 
 
+MAX_CHARS = 9
+
+
 def is_short(output):
-    return len(output) < 10
+    return len(output) < 10 and len(output) <= MAX_CHARS
 
 
 pipeline = Pipeline([Step("convert", convert), Step("pay", pay, max_retries=2)], "shop")
@@ -236,6 +239,15 @@ async def test_edited_check_only_checks(shop: Shop) -> None:
     await shop.release(checked).run()
     plan = await shop.release([*checked, ("< 10", "< 20")]).plan("retry", stale=True)
     assert (plan.checked, plan.again) == (2, 0)
+
+
+async def test_old_verdict_does_not_count_for_the_edited_constant_of_a_check(shop: Shop) -> None:
+    checked = [("max_retries=2", "verifier=is_short")]
+    await shop.release(checked).run()
+    batch = shop.release([*checked, ("MAX_CHARS = 9", "MAX_CHARS = 2")])
+    assert (await batch.run()).stale == 2
+    assert (await batch.retry(stale=True)).succeeded == 0
+    assert (len(shop.converted), len(shop.paid)) == (2, 2)
 
 
 async def test_rows_without_a_digest_are_current_until_the_next_edit(shop: Shop) -> None:
