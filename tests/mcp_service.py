@@ -14,11 +14,15 @@ from unittest import mock
 import uvicorn
 from mcp.server import MCPServer
 from mcp.shared import jsonrpc_dispatcher
+from mcp.types import ToolAnnotations
 
 __all__ = ["McpService", "expiring_requests", "short_outage_pauses"]
 
-Gate = Callable[[str, dict[str, Any]], Awaitable[int | None]]
-"""Receives a request's method and parameters, and may return the status that refuses it."""
+Refusal = int | tuple[int, dict[str, Any]]
+"""An HTTP status, optionally with the fields of a JSON-RPC reply."""
+
+Gate = Callable[[str, dict[str, Any]], Awaitable[Refusal | None]]
+"""Receives a request's method and parameters, and may answer it in place of the server."""
 
 
 class McpService:
@@ -28,6 +32,9 @@ class McpService:
         tools: The functions of the tools, by name.
         gate: The proxy's decision about each request.
         has_sessions: Whether to refuse the newer handshake, so that clients use sessions.
+
+    Attributes:
+        annotations: The annotations of the tools by name, which apply from the next start.
     """
 
     def __init__(
@@ -37,6 +44,7 @@ class McpService:
         *,
         has_sessions: bool = False,
     ) -> None:
+        self.annotations: dict[str, dict[str, bool]] = {}
         self._tools = tools
         self._gate = gate
         self._has_sessions = has_sessions
@@ -90,7 +98,8 @@ class McpService:
     async def _start(self) -> None:
         tools = MCPServer("service", log_level="CRITICAL")
         for name, function in self._tools.items():
-            tools.tool(name, description="Use a service.")(function)
+            hints = ToolAnnotations(**self.annotations[name]) if name in self.annotations else None
+            tools.tool(name, description="Use a service.", annotations=hints)(function)
         app = tools.streamable_http_app()
 
         async def proxy(scope: Any, receive: Any, send: Any) -> None:
@@ -101,9 +110,15 @@ class McpService:
                 parts.append(await receive())
             if parts[-1]["type"] == "http.disconnect":
                 return None
-            if status := await self._refusal(json.loads(b"".join(it["body"] for it in parts))):
-                await send({"type": "http.response.start", "status": status, "headers": []})
-                return await send({"type": "http.response.body", "body": b"Refused."})
+            message = json.loads(b"".join(it["body"] for it in parts))
+            if status := await self._refusal(message):
+                headers, body = [], b"Refused."
+                if isinstance(status, tuple):
+                    status, fields = status
+                    headers = [(b"content-type", b"application/json")]
+                    body = json.dumps({"jsonrpc": "2.0", "id": message["id"], **fields}).encode()
+                await send({"type": "http.response.start", "status": status, "headers": headers})
+                return await send({"type": "http.response.body", "body": body})
 
             async def receive_again() -> Any:
                 return parts.pop(0) if parts else await receive()
@@ -117,7 +132,7 @@ class McpService:
         await server.startup([_bind(self._port)])
         self._server = server
 
-    async def _refusal(self, message: dict[str, Any]) -> int | None:
+    async def _refusal(self, message: dict[str, Any]) -> Refusal | None:
         method = message.get("method", "")
         if self._has_sessions and method == "server/discover":
             return 400

@@ -45,7 +45,6 @@ __all__ = [
     "http_response_of",
     "is_model_error",
     "is_model_limit_error",
-    "is_reply_lost",
     "model_fault",
     "outage_of",
     "requested_delay_s",
@@ -211,7 +210,6 @@ _NO_CREDENTIALS = re.compile(
 )
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
-_GATEWAY_STATUSES = frozenset({502, 503, 504})  # The service may have acted behind a proxy.
 _PERMANENT_STATUSES = frozenset({501, 505, 511})  # Retrying never helps with these statuses.
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
 _RETRY_DELAY = re.compile(r"""retryDelay['"]: ?['"]([\d.]+s)""")  # in the body of Gemini's errors
@@ -337,26 +335,6 @@ def outage_of(
         return None
     kind, was_sent = found[1]
     return Outage(kind, was_sent is False, endpoint or _endpoint_of(found[0]))
-
-
-def is_reply_lost(error: BaseException, ignored: Collection[int] = ()) -> bool:
-    """Return True for a timeout, a broken connection, or the status 502, 503 or 504.
-
-    The service may have acted on the request, and its own answer has not arrived. See `outage_of`
-    for `ignored`.
-
-    >>> is_reply_lost(TimeoutError()), is_reply_lost(ConnectionRefusedError())
-    (True, False)
-    """
-    for cause in causes_of(error, ignored):
-        if isinstance(cause, BaseExceptionGroup):
-            return any(is_reply_lost(part, {*ignored, id(cause)}) for part in cause.exceptions)
-        if (response := http_response_of(cause)) is not None:
-            return response[0] in _GATEWAY_STATUSES
-    outage = outage_of(error, ignored=ignored)
-    if outage is None or outage.is_harmless:
-        return False
-    return outage.kind in (FaultKind.TIMEOUT, FaultKind.CONNECTION)
 
 
 def _most_severe(parts: list[Outage | None]) -> Outage | None:

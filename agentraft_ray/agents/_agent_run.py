@@ -6,7 +6,6 @@ framework's hooks to an `AgentRun`.
 
 from __future__ import annotations
 
-import difflib
 import functools
 import re
 import time
@@ -24,8 +23,8 @@ from agentraft_ray._prompts.inputs import with_loaded_files
 from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import maybe_await
+from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray._util.running_step import assigned
-from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.content import files_in, texts_in
 from agentraft_ray._values.file import File
@@ -39,9 +38,18 @@ from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import by_name, normalize_arguments
-from agentraft_ray.agents._mcp import run_with_mcp_rules
+from agentraft_ray.agents._confirmations import Confirmations, Risk
+from agentraft_ray.agents._mcp import McpTool, ToolRequests, find_invalid_argument
+from agentraft_ray.agents._mcp_sessions import McpSession, ReadOutcome, SessionCall
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
+from agentraft_ray.agents._recorded.calls import (
+    fail,
+    for_this_thread,
+    invoke,
+    label,
+    reject,
+    suspend_for,
+)
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
 from agentraft_ray.agents._recorded.prompts import RecordedPrompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
@@ -49,6 +57,7 @@ from agentraft_ray.agents._recorded.step import recorded
 from agentraft_ray.agents._results import ResultCodec, shown_part
 from agentraft_ray.errors import (
     ActionBlocked,
+    EffectNotPerformed,
     EffectRepeated,
     InvalidConfig,
     NonRetryableError,
@@ -58,6 +67,7 @@ from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.guard._tools import describe_schema, function_of
 from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.taxonomy import FaultKind
 
 LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of an effect that a human has confirmed after its result was lost."""
@@ -72,6 +82,12 @@ _turn: ContextVar[tuple[Scope | None, str]] = ContextVar("agentraft_turn", defau
 
 class ToolFailed(ToolReport):
     """A failure of a tool that the model is told. The message is the text for the model."""
+
+
+class ToolRefused(ToolFailed):
+    """A failure with which a tool states that it has not acted. See `ModelRetry`."""
+
+    is_refusal = True
 
 
 class ToolPaused(ToolReport):
@@ -99,7 +115,7 @@ class AgentToolCall:
         is_approved: Whether a human has approved the call, which makes it an effect.
         is_agent: Whether the tool only runs an agent whose own tools pass through the adapter.
         is_for_model: False if the application's own code receives the result.
-        is_mcp: Whether the tool is known to do nothing but call an MCP server.
+        mcp: The description of a tool of an MCP server, or None for another tool.
     """
 
     name: str
@@ -111,7 +127,7 @@ class AgentToolCall:
     is_approved: bool = False
     is_agent: bool = False
     is_for_model: bool = True
-    is_mcp: bool = False
+    mcp: McpTool | None = None
 
     @property
     def normalized(self) -> dict[str, Any]:
@@ -175,13 +191,16 @@ class AgentRun:
         self.root = self.journal.scope
         self.codec = ResultCodec()
         self.waits_for_outage = options.on_outage == "wait"
-        # The tools that may appear later. They prevent no error, because a hook may rename them.
+        # The Python tools that may appear later, unless a hook renames them.
         self.expected_tools: Collection[str] = ()
         self._guard = options.guard or Guard()
         self._unmatched = set(options.named_effects)
         self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
         self._auxiliary: set[Scope] = set()
         self._replayed_whole: dict[Scope, str] = {}
+        self._mcp_tools: dict[str, McpTool] = {}
+        self._sessions: dict[int, McpSession] = {}  # By the `id` of their client.
+        self._confirmations = Confirmations(self.journal)
 
     # --- model calls ---
 
@@ -263,10 +282,38 @@ class AgentRun:
         """Note that the agent or a sub-agent has these tools, so they are not misspelled."""
         self._unmatched.difference_update(names)
 
+    @property
+    def has_unmatched_effects(self) -> bool:
+        """Whether the name of an effect matches none of the tools so far."""
+        return bool(self._unmatched.difference(self.expected_tools))
+
+    async def check_declared(
+        self, tools: Mapping[str, McpTool | None], approved: Collection[str] = ()
+    ) -> None:
+        """Stop the run if nothing says whether the MCP tools among `tools` change something.
+
+        The tools in `approved` run only after an approval, which makes them effects.
+        """
+        found = {name: tool for name, tool in tools.items() if tool is not None}
+        self._mcp_tools |= found
+        options = self.options
+        others = sorted(found.keys() - approved)
+        if undeclared := [name for name in others if options.is_undeclared(name, found[name])]:
+            await self._wait_for_new_code(
+                "MCP tools without annotations must be declared. Pass these lines to the adapter, "
+                "move each tool that changes nothing outside its session to read_only, and resume "
+                f"the run:\n    effects={[*options.effects, *undeclared]},\n"
+                f"    read_only={list(options.read_only)},"
+            )
+
+    async def _wait_for_new_code(self, problem: str) -> NoReturn:
+        """Stop the run until it is resumed. A failure would end the runs that were open before."""
+        outage = Outage(FaultKind.BAD_REQUEST, is_harmless=True)
+        await fail(self.journal, KnownOutage(problem, outage=outage))
+
     async def approve(self, name: str, arguments: Any) -> bool:
         """Ask a human whether a tool call may run. The answer covers one execution."""
-        with self.checking():
-            self.options.check_replayable(name)
+        self._check_replayable(name)
         text = f"May the agent call {name} with {as_json(by_name(arguments))}?"
         call = TraceSpec("effect", label(name), lambda: by_name(arguments))
         answer = self.journal.question(self.journal.scope, text, ("yes", "no"), approves=call)
@@ -279,13 +326,62 @@ class AgentRun:
             ToolFailed: `work` has raised it, or the call was blocked or is a repeat.
             ToolPaused: `work` has raised it.
         """
-        return await self.record(call, lambda: self.perform(call, work))
+        if call.mcp is None or call.mcp.client is None:
+            return await self.record(call, lambda: self.perform(call, work))
+        client = call.mcp.client
+        session = self._sessions.setdefault(id(client), McpSession(client))
+        return await self._run_in_session(call, work, session)
+
+    async def _run_in_session(self, call: AgentToolCall, work: Work, session: McpSession) -> Any:
+        """Run or replay an MCP tool. A replayed read is repeated before the session's next call."""
+        is_effect = self._is_named_effect(call)
+        send = functools.partial(self._send, call, work)
+        sender = SessionCall(self.journal, session, call.name, call.mcp, send, call.view)
+
+        async def restore_and_perform() -> Any:
+            await session.restore()
+            return await self._perform(call, sender.send, session)
+
+        try:
+            result = await self.record(call, restore_and_perform)
+        except ToolFailed as failure:
+            if not is_effect:
+                session.note_read(sender, ReadOutcome(str(failure), has_failed=True))
+            raise
+        if not is_effect:
+            session.note_read(sender, ReadOutcome(call.view(result)))
+        elif sender.outcome is None:
+            is_stateful = call.name in (self.options.stateful or ())
+            session.note_replayed_effect(call.name, is_stateful=is_stateful)
+        return result
+
+    async def _send(self, call: AgentToolCall, work: Work, requests: ToolRequests) -> Any:
+        """Run a tool's own code, and give its failure the cause that the framework has hidden."""
+        try:
+            return await requests.run(work, ToolFailed)
+        except Exception as error:
+            last = requests.last_call
+            is_atomic = call.mcp is not None and call.name in (self.options.atomic or ())
+            if is_atomic and last is not None and last.has_own_error:
+                last.mark_refused()
+                error.__cause__ = ToolRefused(str(error))
+            raise
+
+    def report_error_status(self, name: str, text: str) -> ToolFailed:
+        """Return the failure of a Python tool that has returned an error status.
+
+        The tool may have caught any exception, so only the requests of an atomic tool can show
+        that it has not acted.
+        """
+        return ToolRefused(text) if name in (self.options.atomic or ()) else ToolFailed(text)
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
-        """Run `work`, as an effect if the tool is named as one or the call was approved."""
-        work = functools.partial(
-            run_with_mcp_rules, self.journal, work, ToolFailed, always_calls=call.is_mcp
+        """Run `work`, as an effect if the tool is known as one or the call was approved."""
+        return await self._perform(
+            call, lambda: self._send(call, work, ToolRequests(self.journal, call.mcp)), None
         )
+
+    async def _perform(self, call: AgentToolCall, work: Work, session: McpSession | None) -> Any:
         gate = self.journal.gate
         declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.
@@ -302,8 +398,38 @@ class AgentRun:
             result = await work()
             # A model that sees None would take the action for failed, and repeat it.
             return LOST_RESULT if noted.is_result_lost else result
-        if not self._is_named_effect(call):
+        is_effect = self._is_named_effect(call)
+        if is_effect and call.mcp is not None:
+            self._check_arguments(call)
+        risks = await self._find_risks(call, session, is_effect=is_effect)
+        if not is_effect:
+            await self._confirmations.ask(risks)
             return await work()
+        self._confirmations.ask_before_effect(risks)
+        return await self._perform_effect(call, work)
+
+    async def _find_risks(
+        self, call: AgentToolCall, session: McpSession | None, *, is_effect: bool
+    ) -> list[Risk]:
+        """Return the risks that a human must confirm before an MCP tool runs."""
+        risks = []
+        if is_effect and call.mcp is not None:
+            risks += await self._confirmations.find_earlier_read(label(call.name))
+        if session is not None and (text := session.describe_risk(call.name, is_effect=is_effect)):
+            risks.append(Risk(text, self.journal.scope.path, session.accept))
+        return risks
+
+    def _check_arguments(self, call: AgentToolCall) -> None:
+        """Reject invalid arguments, because the server's error would leave the outcome unknown."""
+        problem = find_invalid_argument(by_name(call.arguments), call.schema)
+        if problem is not None and call.validated is not None:  # A hook may have repaired them.
+            given = to_jsonable_python(call.validated, fallback=str)
+            problem = find_invalid_argument(given, call.schema)
+        if problem is not None:
+            message = f"The tool did not run, because its arguments are invalid. {problem}"
+            raise ToolFailed(message) from EffectNotPerformed()
+
+    async def _perform_effect(self, call: AgentToolCall, work: Work) -> Any:
         results = []
 
         async def effect(**_: Any) -> Any:
@@ -318,7 +444,15 @@ class AgentRun:
         else:
             guard = Guard()
         function = for_this_thread(effect)
-        declared = DeclaredEffect(guard, call.name, function, call.defaults, is_repeatable)
+        declared = DeclaredEffect(
+            guard,
+            call.name,
+            function,
+            call.defaults,
+            is_repeatable,
+            is_atomic=call.name in (self.options.atomic or ()),
+            is_mcp=call.mcp is not None,
+        )
         self.journal.note_tool_call(declared, EffectToolCall(call.identifying(), view=shown_part))
         arguments = call.normalized
         if call.validated is not None:  # A hook may have changed the arguments.
@@ -333,12 +467,17 @@ class AgentRun:
         self, call: AgentToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()
     ) -> Any:
         """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
-        is_effect = self._declaration(call) is not None or self._is_named_effect(call)
-        if not is_effect:
-            self._check_effect_names(call)
+        is_declared = self._declaration(call) is not None
+        is_effect = is_declared or self._is_named_effect(call)
+        await self.check_declared({call.name: call.mcp}, [call.name] if call.is_approved else ())
+        if is_effect:
+            self._check_replayable(call.name)
+        # A tool that only its annotation makes an effect may be the one that a guard means.
+        if not (is_declared or call.is_approved or call.name in self.options.named_effects):
+            await self._check_effect_names(call)
         identity = call.name.encode(), digest_of(call.arguments)
         scope = self.auxiliary_scope(b"tool", *identity)
-        work = functools.partial(self._reporting, work)
+        work = functools.partial(self._reporting, call, work)
         began = time.perf_counter()
         agent = label(self.find_agent_name())
         body = None
@@ -427,7 +566,7 @@ class AgentRun:
 
         return repeat
 
-    async def _reporting(self, work: Work) -> Any:
+    async def _reporting(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, and decide which of its errors the model is told."""
         try:
             return await work()
@@ -436,7 +575,22 @@ class AgentRun:
                 if isinstance(cause, ActionBlocked | EffectRepeated):
                     raise ToolFailed(str(cause)) from cause
             await self.check_error(error)
+            # The application's own code may handle an error, unless a framework has made it text.
+            if call.is_for_model or isinstance(error, ToolFailed):
+                await self._retry_after_outage(error)
             raise
+
+    async def _retry_after_outage(self, error: Exception) -> None:
+        """End the attempt if an outage has caused a tool's error, unless its call will wait."""
+        outage = self.journal.execution.outage_in(error)
+        if outage is None or outage.is_harmless or isinstance(error, self.journal.pauses):
+            return
+        if outage.kind is FaultKind.TIMEOUT and not isinstance(error, TimeoutError):
+            # Only this class makes the retry repeat the calls that the timeout has cancelled.
+            timeout = TimeoutError(str(error))
+            timeout.__cause__ = error
+            error = timeout
+        await suspend_for(self.journal, error)
 
     async def check_error(self, error: BaseException) -> None:
         """End the attempt if a framework must not turn `error` into a message for its model."""
@@ -459,40 +613,29 @@ class AgentRun:
                 f"An effect must not be a sub-agent, got {call.name!r}. Declare the sub-agent's "
                 "own tools as effects."
             )
-        return call.name in self.options.named_effects or (call.is_approved and not call.is_agent)
+        return (
+            call.name in self.options.named_effects
+            or self.options.is_annotated_effect(call.name, call.mcp)
+            or (call.is_approved and not call.is_agent)
+        )
 
-    def _check_effect_names(self, call: AgentToolCall) -> None:
-        """Fail the step or warn if a tool might be an effect whose name is misspelled."""
-        guard = self._guard
+    def _check_replayable(self, name: str) -> None:
+        """Fail the step if an effect is stateful, unless its state is that of an MCP session."""
+        if name not in self._mcp_tools:
+            with self.checking():
+                self.options.check_replayable(name)
+
+    async def _check_effect_names(self, call: AgentToolCall) -> None:
+        """Stop the run if a tool might be an effect whose name is misspelled."""
         tool = call.name
-        if not self._unmatched or tool in guard.unguarded:
-            return
-        guarded = self._unmatched & self.options.remote_effects
-        if guarded and not guard.shadow:
-            self.reject(
-                f"The tool {tool!r} did not run, because the guard's effects "
-                f"{sorted(guarded)} are not among the agent's known tools and may be "
-                "misspelled. Correct these names. If those tools appear only later, list the "
-                f"others in Guard(unguarded=[{tool!r}, ...])."
-            )
-        for name in sorted(self._unmatched - guarded):
-            if tool.endswith(name) or difflib.get_close_matches(name, [tool], cutoff=0.8):
-                self.reject(
-                    f"The tool {tool!r} did not run, because it resembles the effect {name!r}, "
-                    "which is not among the agent's known tools. Use the name that the model "
-                    f"sees. If that tool appears only later, pass Guard(unguarded=[{tool!r}])."
-                )
-        # An error could be wrong, because a handoff, a filter or a server may add the tool later.
-        unknown = sorted(self._unmatched.difference(self.expected_tools))
-        if unknown and not call.is_agent:
-            warn_once(
-                "step %r: the tool %r runs as a read, but the effects %s are not among the agent's "
-                "known tools. If one of them means this tool, a retry can repeat its action, so "
-                "correct the name. If they appear only later, pass guard=Guard(unguarded=[%r]).",
-                self.ctx.step_name,
-                tool,
-                str(unknown),
-                tool,
+        unmatched = self._unmatched
+        if tool in self.expected_tools or call.mcp is not None:
+            unmatched = unmatched.difference(self.expected_tools)
+        if unmatched and not call.is_agent and tool not in self._guard.unguarded:
+            await self._wait_for_new_code(
+                f"the effects {sorted(unmatched)} match no tool of the agent, so {tool!r} did not "
+                "run. Use the names that the model sees, and resume the run. If those tools "
+                f"appear only later, list the others in Guard(unguarded=[{tool!r}, ...])."
             )
 
     # --- the end of the attempt ---

@@ -44,7 +44,7 @@ from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
-from agentraft_ray._worker.effects.mcp_requests import is_session_usable
+from agentraft_ray._worker.effects.mcp_requests import is_session_usable, may_keep_state
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._adapter import model_settings_of, step_function
@@ -56,6 +56,7 @@ from agentraft_ray.agents._agent_run import (
     running_agent,
 )
 from agentraft_ray.agents._arguments import by_name
+from agentraft_ray.agents._mcp import McpTool
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._recorded.recorder import agent_of_step
 from agentraft_ray.agents._results import plain_or
@@ -86,6 +87,7 @@ def openai_agents(
     stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    atomic: Collection[str] | None = None,
     guard: Guard | None = None,
     read_only: Collection[str] = (),
     on_outage: OnOutage = "wait",
@@ -117,13 +119,17 @@ def openai_agents(
             they cannot be effects or need approval. It is required with `context`, and may be
             empty.
         effects: The names of the tools that must not run twice. A tool whose function has
-            `Guard.effect`, and a tool call that a human approved, are always effects.
+            `Guard.effect`, and a tool call that a human approved, are always effects. So is an MCP
+            tool that is annotated as writing, unless it is in `read_only`.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
+        atomic: The names of the effects whose refused request proves that nothing has changed:
+            Python tools that act only through HTTP, and MCP tools that never act before an error.
         guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
             without it.
-        read_only: The names of the provider's hosted tools that change nothing, such as the label
-            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        read_only: The names of the MCP tools and hosted tools that change nothing. An MCP tool
+            without annotations must be here or in `effects`. Any other tool that the model's
+            provider hosts fails the step if it may write.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             agent's own fallback can run.
         returns: The type of the output. The default is the union of the output types of the agent
@@ -157,7 +163,7 @@ def openai_agents(
             "replayed and rejected turns. Load the history in an earlier step, return it from "
             "prompt= together with the new message, and save the answer in a later step."
         )
-    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage, atomic)
     reachable = _reachable(agent, through_tools=True)
     tools = _function_tools([tool for member in reachable for tool in member.tools])
     options.check_tools(
@@ -171,6 +177,7 @@ def openai_agents(
     async def run_agent(run: _Run) -> Any:
         ctx = run.ctx
         run.note_names(tools)
+        run.unlisted_agents = [member for member in reachable if member.mcp_servers]
         # A fixed group id keeps the prompt cache key the same in a replay.
         own_config = replace(
             config,
@@ -221,12 +228,35 @@ def openai_agents(
 
 
 class _Run(AgentRun):
-    """An execution of an agent. `approved` has the tool name and id of each approved call."""
+    """An execution of an agent.
+
+    Attributes:
+        approved: The tool name and id of each approved call.
+        unlisted_agents: The reachable agents whose MCP tools may be unknown so far.
+    """
 
     def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
         super().__init__(ctx, options)
         self.approved: set[tuple[str, str]] = set()
         self.servers = _Servers()
+        self.unlisted_agents: list[Agent[Any]] = []
+
+    async def with_connected_servers(self, agent: Agent[Any]) -> Agent[Any]:
+        """Return an agent, or a copy whose MCP servers are connected and watched."""
+        if not agent.mcp_servers:
+            return agent
+        servers = [await self.servers.connect(server) for server in agent.mcp_servers]
+        agent = copy.copy(agent)
+        agent.mcp_servers = list(map(_WatchedServer, servers))
+        return agent
+
+    async def _note_later_tools(self, context: ToolContext[Any]) -> None:
+        """List the MCP tools of other agents, to which the name of an effect may refer."""
+        for agent in self.unlisted_agents:
+            if self.has_unmatched_effects:
+                connected = await self.with_connected_servers(agent)
+                self.note_names(_function_tools(await connected.get_mcp_tools(context)))
+        self.unlisted_agents = []
 
     async def decide_approvals(self, result: Any) -> Any:
         """Ask a human about a result's interruptions, and return the state that resumes it."""
@@ -259,11 +289,17 @@ class _Run(AgentRun):
             text = await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )
-            is_invalid = isinstance(error, agents.ModelBehaviorError) and not is_agent
+            # An agent inside the tool may raise this class too, after the tool has acted.
+            is_invalid = isinstance(error, agents.ModelBehaviorError) and str(error).startswith(
+                f"Invalid JSON input for tool {tool.name}"
+            )
+            if is_invalid:
+                error.__cause__ = EffectNotPerformed()
             if text is not None:  # The SDK would return the text as if it were a result.
-                raise ToolFailed(text) from EffectNotPerformed() if is_invalid else error
+                raise ToolFailed(text) from error
 
         async def report_timeout(context: ToolContext[Any], error: Exception) -> NoReturn:
+            error.__cause__ = TimeoutError()  # The SDK's own class is not one.
             describe = tool.timeout_error_function or (lambda *_: error)
             raise ToolFailed(str(await maybe_await(describe(context, error)))) from error
 
@@ -285,6 +321,7 @@ class _Run(AgentRun):
             return result
 
         async def invoke(context: ToolContext[Any], arguments: str) -> Any:
+            await self._note_later_tools(context)
             call = AgentToolCall(
                 name,
                 dict(by_name(arguments)),
@@ -293,6 +330,7 @@ class _Run(AgentRun):
                 _view,
                 is_approved=(name, context.tool_call_id) in self.approved,
                 is_agent=is_agent,
+                mcp=_describe_mcp(tool),
             )
             try:
                 return await self.run_tool(call, lambda: work(context, arguments))
@@ -390,20 +428,32 @@ class _WatchedServer:
     """A proxy for an MCP server. The SDK returns the server's errors as ordinary results."""
 
     def __init__(self, server: Any) -> None:
-        self._server = server
+        self.watched = server
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return type(self._server)  # The SDK calls `isinstance` on servers.
+        return type(self.watched)  # The SDK calls `isinstance` on servers.
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._server, name)
+        return getattr(self.watched, name)
 
     async def call_tool(self, *args: Any, **kwargs: Any) -> Any:
         """Call a tool, and add its result to `_mcp_results`."""
-        result = await self._server.call_tool(*args, **kwargs)
+        result = await self.watched.call_tool(*args, **kwargs)
         _mcp_results.get([]).append(result)
         return result
+
+
+def _describe_mcp(tool: FunctionTool) -> McpTool | None:
+    """Return the description of a tool of an MCP server. No public attribute has its server."""
+    reference = getattr(tool, "_mcp_server_ref", None)
+    if reference is None:
+        return None
+    server = reference()
+    if type(server) is _WatchedServer:  # Each turn has its own proxy.
+        server = server.watched
+    has_state = may_keep_state(getattr(server, "session", None))
+    return McpTool(tool.mcp_annotations, server if has_state else None)
 
 
 @functools.cache
@@ -416,13 +466,14 @@ def _wrap_tool_listing() -> None:
         if not isinstance(run, _Run):
             return await get_all_tools(agent, *args, **kwargs)
         run.note_turn(agent.name)
-        if agent.mcp_servers:
-            servers = [await run.servers.connect(server) for server in agent.mcp_servers]
-            agent = copy.copy(agent)
-            agent.mcp_servers = list(map(_WatchedServer, servers))
-        tools = await get_all_tools(agent, *args, **kwargs)
+        tools = await get_all_tools(await run.with_connected_servers(agent), *args, **kwargs)
         with run.checking():
-            run.note_tools(_function_tools(tools))
+            functions = _function_tools(tools)
+        run.note_tools(functions)
+        await run.check_declared(
+            {name: _describe_mcp(tool) for name, tool in functions.items()},
+            approved=[name for name, tool in functions.items() if tool.needs_approval is True],
+        )
         return [
             run.recorded_tool(item) if isinstance(item, FunctionTool) else item for item in tools
         ]
@@ -463,7 +514,7 @@ def _final_errors(run: AgentRun) -> Iterator[None]:
         raise NonRetryableError(f"The guardrail {name!r} rejected the input of a tool.") from error
 
 
-def _function_tools(tools: Collection[Any]) -> dict[str, object]:
+def _function_tools(tools: Collection[Any]) -> dict[str, FunctionTool]:
     """Return the function tools by name. Raise InvalidConfig for other tools that run locally."""
     for tool in tools:
         if isinstance(tool, agents.HostedMCPTool):

@@ -10,10 +10,11 @@ from typing import Any, Literal
 
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.agents._hosted_tools import read_only_names
+from agentraft_ray.agents._mcp import McpTool
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect, effect_of
-from agentraft_ray.guard._tools import functions_of
+from agentraft_ray.guard._tools import functions_of, is_local
 from agentraft_ray.pipeline import StepContext
 
 OnOutage = Literal["wait", "raise"]
@@ -33,6 +34,7 @@ class AgentOptions:
     guard: Guard | None
     read_only: Collection[str]
     on_outage: OnOutage
+    atomic: Collection[str] | None = None
 
     def __post_init__(self) -> None:
         read_only_names(self.read_only)
@@ -49,8 +51,6 @@ class AgentOptions:
             )
         if self.on_outage not in ("wait", "raise"):
             raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {self.on_outage!r}.")
-        for name in self.named_effects:
-            self.check_replayable(name)
 
     @property
     def remote_effects(self) -> frozenset[str]:
@@ -60,7 +60,16 @@ class AgentOptions:
     @property
     def named_effects(self) -> frozenset[str]:
         """The tools that are effects only because of their name."""
-        return self.remote_effects.union(self.effects, self.repeatable)
+        return self.remote_effects.union(self.effects, self.repeatable, self.atomic or ())
+
+    def is_annotated_effect(self, name: str, tool: McpTool | None) -> bool:
+        """Return True for an MCP tool that is annotated as writing, and not declared as a read."""
+        return tool is not None and bool(tool.is_writing) and name not in self.read_only
+
+    def is_undeclared(self, name: str, tool: McpTool) -> bool:
+        """Return True if nothing says whether an MCP tool changes something."""
+        declared = self.named_effects.union(self.read_only, self.stateful or ())
+        return tool.is_writing is None and name not in declared
 
     def check_replayable(self, name: str) -> None:
         """Raise InvalidConfig if an effect, or a tool that needs approval, is stateful."""
@@ -83,6 +92,9 @@ class AgentOptions:
             InvalidConfig: A name is unknown, or a tool would bypass a guard.
         """
         for name, tool in tools.items():
+            # An effect on an MCP server may change its session.
+            if name in self.named_effects and (tool is None or is_local(tool)):
+                self.check_replayable(name)
             declared = self.declaration_of(name, tool)
             if declared is not None and declared.guard is not self.guard:
                 remote = declared.guard.remote_effects
@@ -121,6 +133,11 @@ class AgentOptions:
                 raise InvalidConfig(
                     f"repeatable must not name a tool whose function is declared, got {name!r}. "
                     "Use @guard.effect(repeatable=True)."
+                )
+            if name in (self.atomic or ()) and not declared.is_atomic:
+                raise InvalidConfig(
+                    f"atomic must not name a tool whose function is declared, got {name!r}. "
+                    "Use @guard.effect(atomic=True)."
                 )
         return declared
 
@@ -163,6 +180,7 @@ class AgentOptions:
         return {
             "effects": self.effects,
             "repeatable": self.repeatable,
+            "atomic": self.atomic or (),
             "stateful": self.stateful or (),
         }
 

@@ -50,17 +50,23 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
 from agentraft_ray._values.readable import as_json
-from agentraft_ray._worker.effects.mcp_requests import is_session_usable, unsent_failure
+from agentraft_ray._worker.effects.mcp_requests import (
+    is_session_usable,
+    may_keep_state,
+    unsent_failure,
+)
 from agentraft_ray.agents._adapter import model_settings_of, step_function
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,
     ToolFailed,
     ToolPaused,
+    ToolRefused,
     running_agent,
 )
-from agentraft_ray.agents._mcp import suspend_for
-from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.agents._mcp import McpTool
+from agentraft_ray.agents._options import AgentOptions, OnOutage
+from agentraft_ray.agents._recorded.calls import suspend_for
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -85,6 +91,7 @@ def pydantic_ai(
     stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    atomic: Collection[str] | None = None,
     guard: Guard | None = None,
     read_only: Collection[str] = (),
     sub_agents: Sequence[AbstractAgent[Any, Any]] = (),
@@ -119,13 +126,17 @@ def pydantic_ai(
             each replay, so they cannot be effects or need approval. It is required with `deps`,
             and may be empty.
         effects: The names of the tools that must not run twice. A tool whose function has
-            `Guard.effect`, and a tool call that a human approved, are always effects.
+            `Guard.effect`, and a tool call that a human approved, are always effects. So is an MCP
+            tool that is annotated as writing, unless it is in `read_only`.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
+        atomic: The names of the effects whose refused request proves that nothing has changed:
+            Python tools that act only through HTTP, and MCP tools that never act before an error.
         guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
             without it.
-        read_only: The names of the provider's hosted tools that change nothing, such as the label
-            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        read_only: The names of the MCP tools and hosted tools that change nothing. An MCP tool
+            without annotations must be here or in `effects`. Any other tool that the model's
+            provider hosts fails the step if it may write.
         sub_agents: The agents that tools run. Their tool calls are then recorded, and a human is
             asked for their approvals.
         returns: The type of the step's output. The default is derived from the agent's output type.
@@ -163,9 +174,8 @@ def pydantic_ai(
     has_fallback = isinstance(model or agent.model, FallbackModel) or any(
         isinstance(leaf, ModelFallback) for leaf in leaves
     )
-    options = AgentOptions(
-        effects, repeatable, stateful, guard, read_only, "raise" if has_fallback else "wait"
-    )
+    on_outage: OnOutage = "raise" if has_fallback else "wait"
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage, atomic)
     tools = _function_tools(all_toolsets)
     options.check_tools(
         tools,
@@ -174,16 +184,18 @@ def pydantic_ai(
         advice="For a tool of an agent that another tool runs, list that agent in sub_agents=.",
     )
     make_deps = options.state_factory(deps, "deps")
+    expected = _function_tools([leaf for one in all_toolsets for leaf in _list_leaves(one)]).keys()
+    later = [one for member in sub_agents for one in member.toolsets if _list_mcp_toolsets(one)]
 
     async def run_agent(run: AgentRun) -> Any:
         ctx = run.ctx
-        run.expected_tools = tools.keys()
+        run.expected_tools = expected
         history = await _load_history(message_history, run.ctx)
         with _final_errors(run), contextlib.ExitStack() as overrides:
             for other in sub_agents:
                 # The tool that runs such an agent handles its deferred calls.
                 asks = DeferredToolRequests not in _possible_outputs(other.output_type)
-                hooks = [other.root_capability, _Hooks(run, asks_human=asks)]
+                hooks = [other.root_capability, _Hooks(run, later, asks_human=asks)]
                 overrides.enter_context(other.override(capabilities=hooks))
             result = await agent.run(
                 _user_prompt(await run.prepare_prompt(await maybe_await(prompt(ctx)))),
@@ -198,7 +210,10 @@ def pydantic_ai(
                 retries=retries,
                 metadata=copy.copy(metadata),
                 toolsets=toolsets or None,
-                capabilities=[*capabilities, *([] if agent in sub_agents else [_Hooks(run)])],
+                capabilities=[
+                    *capabilities,
+                    *([] if agent in sub_agents else [_Hooks(run, later)]),
+                ],
                 event_stream_handler=event_stream_handler,
                 infer_name=False,
             )
@@ -246,6 +261,7 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
     """The capability that passes an agent's tool calls and approvals to `run`."""
 
     run: AgentRun
+    later_toolsets: Sequence[AbstractToolset[Any]]
     asks_human: bool = True
 
     def get_ordering(self) -> CapabilityOrdering:
@@ -256,7 +272,7 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
         """Wrap the agent's tools."""
         if _contains_lost_session(toolset):
             toolset = toolset.visit_and_replace(_replace_lost_session)
-        return _RecordedTools(toolset, self.run)
+        return _RecordedTools(toolset, self.run, self.later_toolsets)
 
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: Any, handler: Any
@@ -296,9 +312,13 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
 
 @dataclass
 class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
-    """The tools of an agent, inside all hooks that may change their arguments."""
+    """The tools of an agent, inside all hooks that may change their arguments.
+
+    `later_toolsets` has the MCP toolsets of the sub-agents.
+    """
 
     run: AgentRun
+    later_toolsets: Sequence[AbstractToolset[Any]]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools of the next model request."""
@@ -307,6 +327,10 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             await suspend_for(self.run.journal, unsent_failure())
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
         self.run.note_tools(tools)
+        await self.run.check_declared(
+            {name: _describe_mcp(tool) for name, tool in tools.items()},
+            approved=[name for name, tool in tools.items() if tool.tool_def.kind == "unapproved"],
+        )
         return tools
 
     async def call_tool(
@@ -314,16 +338,17 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool."""
         self.run.note_turn(_get_name(ctx))
-        leaves: list[AbstractToolset[Any]] = []
-        self.wrapped.apply(leaves.append)
+        if self.run.has_unmatched_effects:
+            await self._note_later_tools(ctx)
         call = AgentToolCall(
             name,
             _as_json_data(_model_arguments.get(tool_args)),
             tool.tool_def.parameters_json_schema,
-            _function_tools(leaves).get(name),
+            _function_tools(_list_leaves(self.wrapped)).get(name),
             _view,
             tool_args,
             ctx.tool_call_approved,
+            mcp=_describe_mcp(tool),
         )
         if name not in (self.run.options.stateful or ()):
             ctx = copy.copy(ctx)
@@ -360,30 +385,65 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
                 raise ToolFailed(
                     str(error)
                 ) from unsent_failure()  # Another call has ended the session.
-            kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
-            # The tool has handled the cause, but the outcome of an effect depends on it.
-            is_effect = self.run.journal.scope.is_effect
-            cause = (error.__cause__ or error.__context__) if is_effect else None
-            raise kind(getattr(error, "message", str(error))) from cause
+            # Even `from None` must not hide an outage, such as the framework's own timeout.
+            error.__cause__ = error.__cause__ or error.__context__
+            kind = ToolRefused if isinstance(error, exceptions.ToolFailed) else _Retry
+            raise kind(getattr(error, "message", str(error))) from error
         except exceptions.ApprovalRequired as error:
             raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
         except exceptions.CallDeferred as error:
             return _Deferred(_as_json_data(error.metadata), error.kind)
 
+    async def _note_later_tools(self, ctx: RunContext[Any]) -> None:
+        """List the MCP tools of the sub-agents, to which the name of an effect may refer."""
+        for toolset in self.later_toolsets:
+            with contextlib.suppress(AttributeError, TypeError):  # A filter may need other deps.
+                async with toolset:
+                    self.run.note_names(await toolset.get_tools(ctx))
+
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")
 
 
-def _contains_lost_session(toolset: AbstractToolset[Any]) -> bool:
+def _list_leaves(toolset: AbstractToolset[Any]) -> list[AbstractToolset[Any]]:
     leaves: list[AbstractToolset[Any]] = []
     toolset.apply(leaves.append)
-    return any(map(_has_lost_session, leaves))
+    return leaves
+
+
+def _is_mcp_toolset(toolset: object) -> bool:
+    module = sys.modules.get("pydantic_ai.mcp")  # It needs an extra.
+    return module is not None and isinstance(toolset, module.MCPToolset)
+
+
+def _list_mcp_toolsets(toolset: AbstractToolset[Any]) -> list[Any]:
+    return list(filter(_is_mcp_toolset, _list_leaves(toolset)))
+
+
+def _describe_mcp(tool: ToolsetTool[Any]) -> McpTool | None:
+    """Return the description of a tool of an MCP server, or None for another tool."""
+    # Only the validator survives all wrappers, and tells these tools from a wrapper's own.
+    module = sys.modules.get("pydantic_ai.mcp")
+    if module is None or tool.args_validator is not module.TOOL_SCHEMA_VALIDATOR:
+        return None
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    annotations = (tool.tool_def.metadata or {}).get("annotations")
+    for toolset in _list_mcp_toolsets(tool.toolset):
+        if not toolset.client.is_connected():  # It connects when it is first used.
+            return McpTool(annotations, toolset)
+        session = toolset.client.session
+        return McpTool(annotations, session if may_keep_state(session) else None)
+    return McpTool(annotations)
+
+
+def _contains_lost_session(toolset: AbstractToolset[Any]) -> bool:
+    return any(map(_has_lost_session, _list_leaves(toolset)))
 
 
 def _has_lost_session(toolset: Any) -> bool:
     """Return True for an MCP toolset whose session has ended while a run or the user holds it."""
-    module = sys.modules.get("pydantic_ai.mcp")  # It needs an extra.
-    if module is None or not isinstance(toolset, module.MCPToolset):
+    if not _is_mcp_toolset(toolset):
         return False
     if not toolset.is_running or getattr(toolset, "_exit_stack", None) is None:
         return False  # It connects when it is first used.

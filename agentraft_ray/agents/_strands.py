@@ -46,7 +46,7 @@ from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._values.readable import as_json
-from agentraft_ray._worker.effects.mcp_requests import unsent_failure
+from agentraft_ray._worker.effects.mcp_requests import may_keep_state, unsent_failure
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray.agents._adapter import step_function
@@ -57,6 +57,7 @@ from agentraft_ray.agents._agent_run import (
     ToolPaused,
     running_agent,
 )
+from agentraft_ray.agents._mcp import McpTool
 from agentraft_ray.agents._options import AgentOptions, OnOutage, with_context
 from agentraft_ray.agents._voters import new_name
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
@@ -79,6 +80,7 @@ def strands(
     stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    atomic: Collection[str] | None = None,
     guard: Guard | None = None,
     read_only: Collection[str] = (),
     on_outage: OnOutage = "wait",
@@ -104,13 +106,17 @@ def strands(
             in each replay, so they cannot be effects or need approval. It is required if there is
             an `invocation_state` or a tool changes `agent.state`, and may be empty.
         effects: The names of the tools that must not run twice. A tool whose function has
-            `Guard.effect`, and a tool call that a human approved, are always effects.
+            `Guard.effect`, and a tool call that a human approved, are always effects. So is an MCP
+            tool that is annotated as writing, unless it is in `read_only`.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
+        atomic: The names of the effects whose refused request proves that nothing has changed:
+            Python tools that act only through HTTP, and MCP tools that never act before an error.
         guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
             without it.
-        read_only: The names of the provider's hosted tools that change nothing, such as the label
-            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        read_only: The names of the MCP tools and hosted tools that change nothing. An MCP tool
+            without annotations must be here or in `effects`. Any other tool that the model's
+            provider hosts fails the step if it may write.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that a
             `ModelRouter` can fall back.
         returns: The type of the output, if the factory sets `structured_output_model`.
@@ -132,7 +138,7 @@ def strands(
             f"{type(make_agent).__name__}. A Strands agent holds its conversation, so runs cannot "
             "share an agent. Write strands(lambda: Agent(...))."
         )
-    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage, atomic)
     factory = with_context(make_agent, "make_agent")
     make_state = options.state_factory(invocation_state, "invocation_state")
 
@@ -205,7 +211,9 @@ class _Hooks:
             ):
                 agent.hooks.add_callback(event, hook, order=HookOrder.SDK_LAST)
         advice = "In an agent that a tool creates, use @guard.effect."
-        self._run.options.check_tools(tools, is_complete=True, advice=advice)
+        # A server may change its tools while runs are open, which must then wait instead of fail.
+        is_complete = not any(map(_describe_mcp, tools.values()))
+        self._run.options.check_tools(tools, is_complete=is_complete, advice=advice)
         self._run.note_names(tools)
         self._agent_tools = {name for name, tool in tools.items() if _agent_of(tool)}
 
@@ -255,10 +263,14 @@ class _Hooks:
     def _note_denial(self, event: BeforeInvocationEvent | BeforeModelCallEvent) -> None:
         self.is_denied |= event.agent is self._agents[0] and bool(event.cancel)
 
-    def _before_model(self, event: BeforeModelCallEvent) -> None:
+    async def _before_model(self, event: BeforeModelCallEvent) -> None:
         self._note_denial(event)
         self._run.note_tools(event.agent.tool_names)
         self._run.note_turn(event.agent.name)
+        registries = (agent.tool_registry.registry for agent in self._agents)
+        await self._run.check_declared(
+            {name: _describe_mcp(tool) for tools in registries for name, tool in tools.items()}
+        )
 
     async def _after_model(self, event: AfterModelCallEvent) -> None:
         if event.exception is not None:  # `as_tool()` would show it to the calling model.
@@ -285,14 +297,17 @@ class _Hooks:
         arguments = use["input"]
         schema = tool.tool_spec["inputSchema"]
         schema = schema.get("json", schema)
-        if self._answers.get(key) and self._run.options.other_tools({use["name"]: tool}):
+        mcp = _describe_mcp(tool)
+        options = self._run.options
+        is_annotated = options.is_annotated_effect(use["name"], mcp)
+        if self._answers.get(key) and options.other_tools({use["name"]: tool}) and not is_annotated:
             # Only the interrupt makes this tool an effect, whose action depends on the answers.
             arguments = {"input": arguments, "answers": self._answers[key]}
             schema = {}
         is_agent = _agent_of(tool) is not None
         is_approved = key in self._answers
         call = AgentToolCall(
-            use["name"], arguments, schema, tool, _view, None, is_approved, is_agent
+            use["name"], arguments, schema, tool, _view, None, is_approved, is_agent, mcp=mcp
         )
         running = asyncio.Lock()
 
@@ -354,7 +369,10 @@ class _Hooks:
                 error = EffectNotPerformed()
             elif _has_lost_session(context.tool):
                 error = unsent_failure()
-            raise ToolFailed(text_of(result["content"]) or as_json(result["content"])) from error
+            text = text_of(result["content"]) or as_json(result["content"])
+            if error is None and _describe_mcp(context.tool) is None:
+                raise self._run.report_error_status(name, text)
+            raise ToolFailed(text) from error
         del result["toolUseId"]
         match result:
             case {"status": "success", "content": [{"text": text}]} if len(result) == 2:
@@ -385,6 +403,14 @@ def _check_agent(agent: Agent) -> None:
                 "run's log and again in each replay. Pass the history as messages=, and use "
                 "ordinary tools."
             )
+
+
+def _describe_mcp(tool: Any) -> McpTool | None:
+    """Return the description of a tool of an MCP server. No public attribute has its session."""
+    if not hasattr(tool, "mcp_tool"):
+        return None
+    has_state = may_keep_state(getattr(tool.mcp_client, "_background_thread_session", None))
+    return McpTool(tool.mcp_tool.annotations, tool.mcp_client if has_state else None)
 
 
 def _has_lost_session(tool: Any) -> bool:

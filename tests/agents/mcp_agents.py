@@ -158,7 +158,7 @@ def _plain_loop(model: str, server: Any, effects: Any = (), guard: Any = None) -
                 return await call("pay", {"amount": amount})
 
             await client.list_tools()
-            declared = (guard or Guard()).effect(pay)
+            declared = (guard or Guard()).effect(pay, atomic=True)
             while True:
                 reply = await chat.chat.completions.create(model="any", messages=messages)
                 message = reply.choices[0].message

@@ -9,7 +9,7 @@ from typing import Any
 
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.agents.mcp_agents import make_step
-from tests.mcp_service import McpService, expiring_requests
+from tests.mcp_service import McpService, Refusal, expiring_requests
 
 BALANCE = ("balance", {})
 PAY = ("pay", {"amount": 5})
@@ -35,9 +35,9 @@ class Bank:
         self.before_reply: Callable[[], object] = lambda: None
         self._expire = expire
 
-    async def gate(self, method: str, parameters: dict[str, Any]) -> int | None:
+    async def gate(self, method: str, parameters: dict[str, Any]) -> Refusal | None:
         faults = self.faults.get(parameters.get("name", method), [])
-        return faults.pop(0) if faults and isinstance(faults[0], int) else None
+        return faults.pop(0) if faults and isinstance(faults[0], int | tuple) else None
 
     async def balance(self) -> str:
         await self._fail("balance")
@@ -75,6 +75,8 @@ class Bank:
     async def step(self, framework: str, *turns: list[Any], server: Any = None, **options: Any):
         self.turns = list(turns)
         options = options or {"effects": ["pay"]}
+        if framework != "recorded":
+            options.setdefault("read_only", ["balance"])
         url = self.model.base_url("openai")
         return await make_step(framework, url, server or self.service.url, **options)
 

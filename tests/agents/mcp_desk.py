@@ -4,28 +4,29 @@ from mcp import types
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 
+READ_ONLY = types.ToolAnnotations(read_only_hint=True)
 server = MCPServer("desk")
 
 
-@server.tool()
+@server.tool(annotations=READ_ONLY)
 def add(a: int, b: int) -> dict[str, int]:
     """Add two numbers."""
     return {"sum": a + b}
 
 
-@server.tool()
+@server.tool(annotations=READ_ONLY)
 def fail() -> str:
     """Fail."""
     raise ToolError("the desk is closed")
 
 
-@server.tool()
+@server.tool(annotations=READ_ONLY)
 def names() -> list[str]:
     """List names."""
     return ["Ada", "1"]
 
 
-@server.tool()
+@server.tool(annotations=READ_ONLY)
 def search() -> types.CallToolResult:
     """Return text that is not in the structured content."""
     return types.CallToolResult(
@@ -33,7 +34,7 @@ def search() -> types.CallToolResult:
     )
 
 
-@server.tool()
+@server.tool(annotations=READ_ONLY)
 def download() -> types.CallToolResult:
     """Return every type of content."""
     return types.CallToolResult(

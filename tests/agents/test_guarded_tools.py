@@ -83,10 +83,13 @@ def step_for(
     delegates: bool = False,
     approve: bool = False,
     mcp: Any = None,
+    **options: Any,
 ) -> StepFunction:
     """Return an agent with these tools, or with `delegates`, one whose sub-agent has them."""
     builder: Callable[..., StepFunction] = globals()[f"{framework}_step"]
-    return builder(model, functions, guard, delegates, approve, [] if mcp is None else [mcp])
+    return builder(
+        model, functions, guard, delegates, approve, [] if mcp is None else [mcp], **options
+    )
 
 
 def declared(function: Any, guard: Any) -> Any:
@@ -94,7 +97,13 @@ def declared(function: Any, guard: Any) -> Any:
 
 
 def langgraph_step(
-    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, _: list[Any]
+    model: Model,
+    functions: list[Any],
+    guard: Any,
+    delegates: bool,
+    approve: bool,
+    _: list[Any],
+    **options: Any,
 ) -> StepFunction:
     from langchain.agents import create_agent
     from langchain.agents.middleware import HumanInTheLoopMiddleware
@@ -117,12 +126,20 @@ def langgraph_step(
         return str((await inner.ainvoke({"messages": [("user", input)]}))["messages"][-1].text)
 
     return agents.langgraph(
-        create_agent(chat, [declared(delegate, guard)]) if delegates else inner, guard=guard
+        create_agent(chat, [declared(delegate, guard)]) if delegates else inner,
+        guard=guard,
+        **options,
     )
 
 
 def openai_agents_step(
-    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+    model: Model,
+    functions: list[Any],
+    guard: Any,
+    delegates: bool,
+    approve: bool,
+    mcp: list[Any],
+    **options: Any,
 ) -> StepFunction:
     from agents import Agent, OpenAIChatCompletionsModel, function_tool
 
@@ -134,11 +151,17 @@ def openai_agents_step(
         mcp_servers=mcp,
     )
     outer = Agent("outer", model=chat, tools=[inner.as_tool("delegate", "Run a sub-agent.")])
-    return agents.openai_agents(outer if delegates else inner, guard=guard)
+    return agents.openai_agents(outer if delegates else inner, guard=guard, **options)
 
 
 def pydantic_ai_step(
-    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+    model: Model,
+    functions: list[Any],
+    guard: Any,
+    delegates: bool,
+    approve: bool,
+    mcp: list[Any],
+    **options: Any,
 ) -> StepFunction:
     from pydantic_ai import Agent, Tool
 
@@ -153,9 +176,9 @@ def pydantic_ai_step(
 
     outer = Agent(pydantic_model(model), tools=[declared(delegate, guard)])
     return (
-        agents.pydantic_ai(outer, guard=guard, sub_agents=[inner])
+        agents.pydantic_ai(outer, guard=guard, sub_agents=[inner], **options)
         if delegates
-        else agents.pydantic_ai(inner, guard=guard)
+        else agents.pydantic_ai(inner, guard=guard, **options)
     )
 
 
@@ -167,7 +190,13 @@ def pydantic_model(model: Model) -> Any:
 
 
 def strands_step(
-    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+    model: Model,
+    functions: list[Any],
+    guard: Any,
+    delegates: bool,
+    approve: bool,
+    mcp: list[Any],
+    **options: Any,
 ) -> StepFunction:
     from strands import Agent, tool
     from strands.models.openai import OpenAIModel
@@ -189,7 +218,7 @@ def strands_step(
         )
         return Agent(chat, tools=[inner.as_tool(name="delegate")]) if delegates else inner
 
-    return agents.strands(make_agent, guard=guard)
+    return agents.strands(make_agent, guard=guard, **options)
 
 
 class Parcel(BaseModel):
@@ -418,7 +447,7 @@ async def test_guard_reports_misspelled_dynamic_tool_name_at_run_time(
             ["refund"],
         )
     else:
-        assert (calls, "['refnud'] are not among" in str(result.error)) == (ran, True)
+        assert (calls, "['refnud'] match no tool" in str(result.error)) == (ran, True)
 
 
 @each_framework
@@ -713,20 +742,17 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
         assert "3" in str(passed)
         assert "['addd']" in str((await run_with("addd", lambda: True)).error)
         assert "got ['c']" in str((await run_with("add", lambda c=0: True)).error)
-        failing = Model(
-            [("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": "1", "b": 2.0})]
-        )
-        result = await run(
-            step_for(framework, failing, [], Guard(effects=["fail", "add"]), mcp=server)
-        )
+        failing = Model([("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": 1, "b": 2.0})])
+        guard = Guard(effects=["fail", "add"])
+        result = await run(step_for(framework, failing, [], guard, mcp=server, atomic=["fail"]))
         assert "the desk is closed" in result.output
         assert [(effect.name, effect.status) for effect in result.effects] == [
-            ("fail", "unknown"),
+            ("fail", "failed"),
             ("add", "succeeded"),
         ]
         if framework == "openai_agents":
             server.tool_filter = lambda context, tool: True
-            assert "['addd'] are not among" in str((await run_with("addd", lambda: True)).error)
+            assert "['addd'] match no tool" in str((await run_with("addd", lambda: True)).error)
             assert (await run_with("add", lambda: True)).success
 
 

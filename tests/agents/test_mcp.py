@@ -5,24 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from mcp import Client, MCPError, StdioServerParameters
+from mcp import Client, ClientSession, MCPError, StdioServerParameters
 from mcp.server.mcpserver.exceptions import ToolError
 
 from agentraft_ray import (
-    Coordinator,
     Guard,
-    InMemoryCheckpointStore,
     RunResult,
     Step,
     Task,
     Vote,
-    agents,
     recorded,
 )
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray._worker.effects import mcp_requests
 from tests.agents.drivers import FRAMEWORKS
 from tests.agents.mcp_agents import connected, openai_server, stdio_server
 from tests.agents.mcp_bank import BALANCE, PAY, Bank, open_bank
@@ -83,21 +81,12 @@ async def test_lost_reply_of_an_effect_asks_a_human(
 
 
 @each_adapter
-async def test_misspelled_effect_does_not_run_as_a_read(bank: Bank, framework: str) -> None:
-    try:
-        problem = (await run(await bank.step(framework, [PAY], effects=["paay"]))).error
-    except InvalidConfig as error:  # The adapter knows all tools in advance.
-        problem = str(error)
-    assert "'paay'" in problem
-    assert bank.payments == []
-
-
-@each_adapter
-async def test_reworded_call_after_a_timeout_asks_a_human(bank: Bank, framework: str) -> None:
+async def test_model_is_not_called_after_an_unknown_outcome(bank: Bank, framework: str) -> None:
     step = await bank.step(framework, [PAY], [("pay", {"amount": 6})])
     bank.faults = {"pay": ["timeout"]}
-    result = await run(step, "yes", "same")
-    assert (result.output, bank.payments) == ("error, paid", [5])
+    [wait] = (await coordinator_for(Step("agent", step)).run(TASK)).waits
+    assert "Has it happened?" in wait.message
+    assert (bank.payments, len(bank.model.requests)) == ([5], 1)
 
 
 @each_framework
@@ -181,11 +170,93 @@ async def test_error_of_the_tool_goes_to_the_model(
 
 
 @each_adapter
-async def test_error_of_an_effect_is_unknown_and_asks_nobody(bank: Bank, framework: str) -> None:
-    step = await bank.step(framework, [PAY])
-    bank.faults = {"pay": [ToolError("closed")]}
+@pytest.mark.parametrize("code", [-32000, -32001])
+async def test_protocol_error_of_a_read_is_no_outage(bank: Bank, framework: str, code: int) -> None:
+    step = await bank.step(framework, [BALANCE])
+    bank.faults = {"balance": [MCPError(code, "Not found")]}
+    assert (await run(step)).output == "error"
+    assert "Not found" in bank.told[0]
+
+
+@each_adapter
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        400,
+        (400, {"id": None, "error": {"code": -32000, "message": "Server not initialized"}}),
+        (400, {"error": {"code": -32000, "message": "No valid session ID provided"}}),
+    ],
+    ids=["text", "no_id", "own_id"],
+)
+async def test_status_400_in_a_session_waits(framework: str, refusal: Any) -> None:
+    async with open_bank(has_sessions=True) as bank:
+        step = await bank.step(framework, [BALANCE], [PAY])
+        bank.faults = {"balance": [refusal], "pay": [refusal]}
+        assert ((await run(step)).output, bank.payments) == ("100 euros, paid", [5])
+
+
+@each_adapter
+async def test_invalid_arguments_of_an_effect_ask_nobody(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [("pay", {"amuont": 5})], [("pay", {"amount": "x"})], [PAY])
     result = await run(step)
-    assert (result.output, result.effects[0].status) == ("error", "unknown")
+    assert (result.output, bank.payments) == ("error, error, paid", [5])
+    assert "'amount' is a required property" in bank.told[0]
+    assert [effect.status for effect in result.effects] == ["succeeded"]
+
+
+async def test_old_sdk_stops_the_run(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    step = await bank.step("pydantic_ai", [BALANCE])
+    assert (await run(step)).success  # This installs the ordinary hook.
+    old = SimpleNamespace(send_request=ClientSession.send_request)
+    mcp_requests._hook_session(SimpleNamespace(ClientSession=old))
+    monkeypatch.setattr(ClientSession, "send_request", old.send_request)
+    result = await coordinator_for(Step("agent", step)).run(TASK)
+    assert [wait.kind for wait in result.waits] == ["outage"]
+    assert "pip install --upgrade mcp" in result.error
+
+
+OWN_ERRORS = {
+    "result": ToolError("closed"),
+    "protocol": MCPError(-32000, "closed"),
+    "status_400": (400, {"error": {"code": -32602, "message": "closed"}}),
+}
+
+
+@each_adapter
+@pytest.mark.parametrize("has_sessions", [False, True])
+@pytest.mark.parametrize("error", OWN_ERRORS)
+async def test_own_error_of_an_effect_asks_a_human(
+    framework: str, error: str, has_sessions: bool
+) -> None:
+    async with open_bank(has_sessions=has_sessions) as bank:
+        options = {"retries": 2} if framework == "pydantic_ai" else {}
+        step = await bank.step(framework, [PAY], [PAY], effects=["pay"], **options)
+        bank.faults = {"pay": [OWN_ERRORS[error]]}
+        async with coordinator_for(Step("agent", step)) as coordinator:
+            [wait] = (await coordinator.run(TASK)).waits
+            assert ("Has it happened?" in wait.message, bank.told) == (True, [])
+            await coordinator.answer(TASK.id, "error")
+            assert (await coordinator.resume(TASK.id)).output == "error, error"
+    assert bank.payments == ([] if error == "status_400" else [5])
+
+
+@each_adapter
+@pytest.mark.parametrize("error", OWN_ERRORS)
+async def test_own_error_of_an_atomic_effect_goes_to_the_model(
+    bank: Bank, framework: str, error: str
+) -> None:
+    step = await bank.step(framework, [PAY], [("pay", {"amount": 6})], atomic=["pay"])
+    bank.faults = {"pay": [OWN_ERRORS[error]]}
+    result = await run(step)
+    assert result.output == "error, paid"
+    assert [effect.status for effect in result.effects] == ["failed", "succeeded"]
+
+
+@each_adapter
+async def test_timeout_of_an_atomic_effect_asks_a_human(bank: Bank, framework: str) -> None:
+    step = await bank.step(framework, [PAY], atomic=["pay"])
+    bank.faults = {"pay": ["timeout"]}
+    assert ((await run(step, "yes")).output, bank.payments) == ("paid", [5])
 
 
 @each_adapter
@@ -229,7 +300,7 @@ async def test_plain_step_follows_the_same_rules(bank: Bank, fault: Any, keyed: 
             await client.call_tool(*PAY)
 
     async def step(ctx: Any) -> str:
-        await ctx.once("pay", pay, keyed=keyed)
+        await ctx.once("pay", pay, keyed=keyed, atomic=True)
         return "paid"
 
     bank.faults = {"pay": [fault]}
@@ -237,10 +308,11 @@ async def test_plain_step_follows_the_same_rules(bank: Bank, fault: Any, keyed: 
     assert (len(bank.payments), keys) == (1 + keyed, [keys[0]] * 2)
 
 
-async def test_retries_of_the_framework_do_not_repeat_an_effect(bank: Bank) -> None:
+@pytest.mark.parametrize("fault", ["timeout", MCPError(-32603, "closed")], ids=str)
+async def test_retries_of_the_framework_do_not_repeat_an_effect(bank: Bank, fault: Any) -> None:
     server = openai_server(bank.service.url, max_retry_attempts=2, retry_backoff_seconds_base=0.0)
     step = await bank.step("openai_agents", [PAY], server=server)
-    bank.faults = {"pay": ["timeout"]}
+    bank.faults = {"pay": [fault]}
     assert ((await run(step, "yes")).output, bank.payments) == ("paid", [5])
 
 
@@ -259,66 +331,6 @@ async def test_exit_of_a_stdio_server(bank: Bank, framework: str, tmp_path: Path
     result = await run(step, "yes", max_errors=1)
     assert result.output == "paid, 100 euros"
     assert (tmp_path / "pay").read_text().split() == ["call"]
-
-
-@pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai"])
-async def test_effect_that_matches_no_tool_warns(
-    bank: Bank, framework: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert (await run(await bank.step(framework, [BALANCE], [PAY]))).success
-    quiet = Guard(unguarded=["balance"])
-    step = await bank.step(framework, [BALANCE], effects=["appears_later"], guard=quiet)
-    assert (await run(step)).success
-    assert "known tools" not in caplog.text
-    name = f"transfer_{framework}"  # A process logs each warning once.
-    assert (await run(await bank.step(framework, [PAY], effects=[name]))).success
-    assert f"the tool 'pay' runs as a read, but the effects ['{name}']" in caplog.text
-
-
-async def test_effect_of_a_sub_agent_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
-    from pydantic_ai import Agent
-    from pydantic_ai.models.test import TestModel
-
-    def refund() -> str:
-        return "refunded"
-
-    async def delegate() -> str:
-        return (await clerk.run("Refund")).output
-
-    clerk = Agent(TestModel(), tools=[refund])
-    lead = Agent(TestModel(), tools=[delegate])
-    assert (await run(agents.pydantic_ai(lead, sub_agents=[clerk], effects=["refund"]))).success
-    assert "known tools" not in caplog.text
-
-
-@pytest.mark.parametrize("framework", ["langgraph", "strands"])
-async def test_effect_that_matches_no_tool_is_rejected(bank: Bank, framework: str) -> None:
-    try:
-        problem = (await run(await bank.step(framework, [PAY], effects=["transfer"]))).error
-    except InvalidConfig as error:
-        problem = str(error)
-    assert "'transfer'" in problem
-    assert bank.payments == []
-
-
-@pytest.mark.parametrize("fresh", [False, True])
-async def test_agent_that_fails_after_a_lost_reply_pays_once(bank: Bank, fresh: bool) -> None:
-    store = InMemoryCheckpointStore()
-
-    async def release(max_turns: int) -> Coordinator:
-        options = {"effects": ["pay"], "max_turns": max_turns}
-        step = await bank.step("openai_agents", [PAY], [BALANCE], **options)
-        return coordinator_for(Step("agent", step), store=store)
-
-    bank.faults = {"pay": ["timeout"]}
-    async with await release(2) as coordinator:
-        for failed in (await coordinator.run(TASK), await coordinator.retry(TASK.id)):
-            assert (failed.status, failed.effects[0].status) == ("failed", "unknown")
-            assert "may have happened and are not undone: 'pay'" in failed.error
-    async with await release(3) as coordinator:
-        [wait] = (await coordinator.retry(TASK.id, fresh=fresh)).waits
-    assert wait.message.endswith("Has it happened?")
-    assert bank.payments == [5]
 
 
 @each_framework

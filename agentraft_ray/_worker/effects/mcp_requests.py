@@ -9,6 +9,7 @@ SDK's error, so that the ordinary rules for outages and effects apply, and repor
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import json
 import sys
@@ -21,7 +22,6 @@ from typing import Any
 from agentraft_ray._util.import_hooks import after_import
 from agentraft_ray._util.outages import KnownOutage, Outage, outage_of
 from agentraft_ray._util.running_step import assigned, running_step
-from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._worker.effects.write_requests import count_writes, is_refusal, suspend_counting
 from agentraft_ray._worker.journal.failures import Disconnected
 from agentraft_ray.taxonomy import FaultKind
@@ -32,6 +32,7 @@ __all__ = [
     "broken_failure",
     "install_mcp_hook",
     "is_session_usable",
+    "may_keep_state",
     "on_mcp_failure",
     "unsent_failure",
 ]
@@ -49,13 +50,17 @@ before_mcp_call: ContextVar[Callable[[McpRequest], None] | None] = ContextVar(
 # The SDK's codes of JSON-RPC errors.
 _CONNECTION_CLOSED = -32000
 _REQUEST_TIMEOUT = -32001
+_INVALID_REQUEST = -32600
 _CREDENTIAL_STATUSES = (401, 403)
+# Servers send these statuses for an unknown session, and also with the errors of their tools.
+_AMBIGUOUS_STATUSES = (400, 404)
 _SESSION_HEADER = "mcp-session-id"
 _ACCEPTED_TYPES = "application/json, text/event-stream"
 
 # The SDK sends each message in the context of its sender.
 _current_request: ContextVar[McpRequest | None] = ContextVar("agentraft_mcp_request", default=None)
 _lost_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+_stateless_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 @functools.cache
@@ -67,6 +72,11 @@ def install_mcp_hook() -> None:
 def is_session_usable(session: Any) -> bool:
     """Return True unless a `ClientSession` is closed, or its server has forgotten it."""
     return not (_is_closed(session) or session in _lost_sessions)
+
+
+def may_keep_state(session: Any) -> bool:
+    """Return True unless a `ClientSession` is known to send HTTP requests without a session id."""
+    return session not in _stateless_sessions
 
 
 def unsent_failure() -> Disconnected:
@@ -94,46 +104,66 @@ class McpRequest:
     """One request of a session, with the outcome of its HTTP request if it has one.
 
     Attributes:
+        session: The `ClientSession`.
         response: The HTTP response, or None.
+        error: The exception of the SDK, or None.
         has_own_error: Whether the server or its tool has answered with an error.
+        is_write: Whether the request may have run a tool.
     """
 
     def __init__(self, session: Any, method: str) -> None:
+        self.session = session
         self.response: Any = None
+        self.error: BaseException | None = None
         self.has_own_error = False
+        self.is_write = method == "tools/call"
         self._network_error: Exception | None = None
-        self._session = session
         self._method = method
         self._was_closed = _is_closed(session)
 
+    @property
+    def misread_answer(self) -> str | None:
+        """The server's own error, if its code is one that the SDK uses for outages, or None."""
+        code = getattr(self.error, "code", None)
+        is_misread = self.has_own_error and code in (_CONNECTION_CLOSED, _REQUEST_TIMEOUT)
+        return str(self.error) if is_misread else None
+
     async def run(self, send: Callable[[], Awaitable[Any]]) -> Any:
         """Send the request, and count it as a write if it may have run a tool."""
-        is_call = self._method == "tools/call"
-        if is_call and (check := before_mcp_call.get()):
+        if self.is_write and (check := before_mcp_call.get()):
             check(self)
-        count_writes(int(is_call))
+        count_writes(int(self.is_write))
         try:
             with assigned(_current_request, self):
                 result = await send()
         except (Exception, asyncio.CancelledError) as error:
+            self.error = error
             failure = self._explain(error)
             self.has_own_error = failure is None and isinstance(error, Exception)
             if failure is not None:
-                if is_call and self._was_refused(failure):
-                    count_writes(-1)
+                if self._was_refused(failure):
+                    self.mark_refused()
                 self._report(error, failure)
             raise
         self.has_own_error = bool(getattr(result, "is_error", False))
+        is_after_handshake = self.response is not None and self._method.startswith("tools/")
+        if is_after_handshake and _SESSION_HEADER not in self.response.request.headers:
+            _stateless_sessions.add(self.session)
         return result
+
+    def mark_refused(self) -> None:
+        """Stop counting the request as a write, because it has changed nothing."""
+        count_writes(-int(self.is_write))
+        self.is_write = False
 
     def note_network_error(self, error: Exception) -> None:
         """Note an error of the HTTP client, after which the SDK ends the session."""
         self._network_error = error
-        _lost_sessions.add(self._session)
+        _lost_sessions.add(self.session)
 
     def _report(self, error: BaseException, failure: Exception) -> None:
         if isinstance(failure, Disconnected):
-            _lost_sessions.add(self._session)
+            _lost_sessions.add(self.session)
         # After other failures of this probe, the SDK tries the older handshake.
         if self._method == "server/discover" and self._network_error is None:
             return
@@ -155,22 +185,42 @@ class McpRequest:
         if self._network_error is not None:
             return _disconnected_error(self._network_error)
         if self.response is not None and self.response.is_error:
-            return self._explain_status()
+            return None if self._carries_own_error(error) else self._explain_status()
         if isinstance(error, asyncio.CancelledError):
             # A network error of one request cancels the other requests of its session.
-            is_cut_off = not is_session_usable(self._session)
+            is_cut_off = not is_session_usable(self.session)
             return broken_failure() if is_cut_off else None
         code = getattr(error, "code", None)
-        if code == _REQUEST_TIMEOUT:
+        # Servers also use this code for their own errors, such as "Not found".
+        if code == _REQUEST_TIMEOUT and "timed out" in str(error).lower():
             return TimeoutError(f"the MCP server did not answer {self._method} in time")
         if code == _CONNECTION_CLOSED and self._is_local(error):
             return broken_failure()
         return None
 
+    def _carries_own_error(self, error: BaseException) -> bool:
+        """Return True if a response with an error status has the JSON-RPC error of a handler."""
+        response = self.response
+        if response.status_code not in _AMBIGUOUS_STATUSES:
+            return False
+        body = None
+        with contextlib.suppress(ValueError, RuntimeError):  # The SDK reads only JSON bodies.
+            body = response.json()
+        if not isinstance(body, dict) or "jsonrpc" not in body or "error" not in body:
+            return False
+        if _SESSION_HEADER not in response.request.headers:
+            return True
+        # A transport rejects an unknown session without the request's id, or in these words.
+        code = getattr(error, "code", None)
+        is_general = code in (_CONNECTION_CLOSED, _REQUEST_TIMEOUT, _INVALID_REQUEST)
+        if is_general and "session" in str(error).lower():
+            return False
+        return bool(body.get("id") == json.loads(response.request.content).get("id"))
+
     def _explain_status(self) -> Exception:
         response = self.response
         status = response.status_code
-        if status == 404 and _SESSION_HEADER in response.request.headers:
+        if status in _AMBIGUOUS_STATUSES and _SESSION_HEADER in response.request.headers:
             return unsent_failure()  # The server has restarted.
         error: Exception = sys.modules["httpx2"].HTTPStatusError(
             f"the MCP server answered {self._method} with HTTP {status}",
@@ -195,13 +245,13 @@ class McpRequest:
             return isinstance(error, closed)
         headers = {} if self.response is None else self.response.headers
         is_streamed = headers.get("content-type", "").startswith("text/event-stream")
-        return is_streamed or _is_closed(self._session)
+        return is_streamed or _is_closed(self.session)
 
 
 def _hook_session(module: ModuleType) -> None:
     session = module.ClientSession
     if not hasattr(session, "send_discover"):
-        warn_once("The rules for outages and lost replies of MCP tools need %s.", "mcp 2 or newer")
+        _reject_requests(session)
         return
     send_request = session.send_request
     send_discover = session.send_discover
@@ -219,6 +269,26 @@ def _hook_session(module: ModuleType) -> None:
     session.send_request = observed_request
     session.send_discover = observed_discover
     after_import({"httpx2": _hook_http})
+
+
+def _reject_requests(session: Any) -> None:
+    """Stop the steps that use an SDK in which an outage looks like the answer of a tool."""
+    send_request = session.send_request
+
+    @functools.wraps(send_request)
+    async def rejected_request(*args: Any, **options: Any) -> Any:
+        if running_step.get() is None:
+            return await send_request(*args, **options)
+        rejection = KnownOutage(
+            "the package mcp must be release 2 or newer, because older releases hide whether a "
+            "request has reached its tool. Run: pip install --upgrade mcp",
+            outage=Outage(FaultKind.UNAVAILABLE, is_harmless=True),
+        )
+        if notify := on_mcp_failure.get():
+            notify(rejection)
+        raise rejection
+
+    session.send_request = rejected_request
 
 
 async def _observe(session: Any, method: str, send: Callable[[], Awaitable[Any]]) -> Any:

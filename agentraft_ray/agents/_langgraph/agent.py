@@ -30,9 +30,15 @@ from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
-from agentraft_ray.agents._langgraph.graphs import graphs_within, tools_of, unsupported_feature
+from agentraft_ray.agents._langgraph.graphs import (
+    graphs_within,
+    list_referenced_tools,
+    tools_of,
+    unsupported_feature,
+)
 from agentraft_ray.agents._langgraph.hooks import install_hooks
 from agentraft_ray.agents._langgraph.run import GraphRun
+from agentraft_ray.agents._langgraph.tools import describe_mcp
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -59,6 +65,7 @@ def langgraph(
     stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    atomic: Collection[str] | None = None,
     guard: Guard | None = None,
     read_only: Collection[str] = (),
     sub_agents: Sequence[_Graph] = (),
@@ -92,13 +99,17 @@ def langgraph(
             replay, so they cannot be effects or need approval. It is required with `context`, and
             may be empty.
         effects: The names of the tools that must not run twice. A tool whose function has
-            `Guard.effect`, and a tool call that a human approved, are always effects.
+            `Guard.effect`, and a tool call that a human approved, are always effects. So is an MCP
+            tool that is annotated as writing, unless it is in `read_only`.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
+        atomic: The names of the effects whose refused request proves that nothing has changed:
+            Python tools that act only through HTTP, and MCP tools that never act before an error.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
-        read_only: The names of the provider's hosted tools that change nothing, such as the label
-            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        read_only: The names of the MCP tools and hosted tools that change nothing. An MCP tool
+            without annotations must be here or in `effects`. Any other tool that the model's
+            provider hosts fails the step if it may write.
         sub_agents: The graphs that the tools of an agent invoke. They are used to check tool names.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
@@ -114,7 +125,7 @@ def langgraph(
     _check_options(graph, messages, prompt, output)
     if not callable(configurable):
         _check_configurable(configurable)
-    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage, atomic)
     graphs = [inner for member in (graph, *sub_agents) for inner in graphs_within(member)]
     tools = {name: tool for member in graphs for name, tool in tools_of(member).items()}
     options.check_tools(
@@ -127,11 +138,18 @@ def langgraph(
         advice="For a tool of a graph that another tool invokes, list that graph in sub_agents=.",
     )
     make_context = options.state_factory(context, "context")
+    mcp_tools = {name: describe_mcp(tool) for name, tool in tools.items()}
+    annotated = {
+        name for name, tool in mcp_tools.items() if options.is_annotated_effect(name, tool)
+    }
     install_hooks()
 
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
         run.note_names(tools)
+        if run.has_unmatched_effects:
+            run.note_names([name for one in graphs for name in list_referenced_tools(one)])
+        await run.check_declared(mcp_tools)
         values = await maybe_await(configurable(ctx)) if callable(configurable) else configurable
         with run.checking():
             _check_configurable(values)
@@ -159,7 +177,7 @@ def langgraph(
         running_agent(run_graph, options, pauses=[GraphBubbleUp], kind=GraphRun),
         f"the graph {graph.get_name()!r}",
         _output_type(graph, output) if returns is None else returns,
-        options.other_tools(tools),
+        options.other_tools(tools) - annotated,
         settings,
     )
 

@@ -5,9 +5,11 @@ A node is identified by its graph, its superstep, its task path and the nodes be
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,6 +17,7 @@ from weakref import WeakKeyDictionary
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import ensure_config
+from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.constants import START
 from langgraph.errors import ParentCommand
@@ -41,6 +44,7 @@ _INVOCATION = "__agentraft_invocation"
 _SENT_TASK = "__pregel_push"  # The first part of the path of a task that a `Send` started.
 _MIDDLEWARE_NODES = (".before_agent", ".before_model", ".after_model", ".after_agent")
 _REPLAYABLE_STREAMS = {"values", "updates"}
+_MAX_REFERENCES = 10_000  # The variables that the search for a node's tools visits.
 _wrapped_nodes: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 
@@ -89,6 +93,36 @@ def tools_of(graph: Pregel[Any, Any, Any, Any]) -> dict[str, Any]:
     """Return the tools in the tool nodes of a graph, by name."""
     nodes = [node.bound for node in graph.nodes.values() if isinstance(node.bound, ToolNode)]
     return {name: tool for node in nodes for name, tool in node.tools_by_name.items()}
+
+
+def list_referenced_tools(graph: Pregel[Any, Any, Any, Any]) -> list[str]:
+    """Return the names of the tools that the functions of a graph's nodes hold in variables."""
+    pending: list[Any] = [
+        getattr(node.bound, name, None)
+        for node in graph.nodes.values()
+        for name in ("func", "afunc")
+    ]
+    modules = {getattr(function, "__module__", None) for function in pending}
+    seen: set[int] = set()
+    names = []
+    for value in pending:
+        if id(value) in seen or len(seen) >= _MAX_REFERENCES:
+            continue
+        seen.add(id(value))
+        if isinstance(value, BaseTool):
+            names.append(value.name)
+        elif isinstance(value, ToolNode):
+            names += value.tools_by_name
+        elif isinstance(value, Pregel):
+            names += tools_of(value)
+        elif isinstance(value, list | tuple | dict):
+            items = value.values() if isinstance(value, dict) else value
+            pending += [item for item in items if isinstance(item, BaseTool)]
+        elif inspect.isroutine(value) and getattr(value, "__module__", None) in modules:
+            with contextlib.suppress(TypeError, ValueError):  # A built-in, or an empty cell.
+                variables = inspect.getclosurevars(value)
+                pending += [*variables.nonlocals.values(), *variables.globals.values()]
+    return names
 
 
 async def start_graph(

@@ -74,22 +74,23 @@ def install_hooks() -> None:
         invoke = functools.partial(_call, run_async, self, args)
         return await run_tool(run, self, invoke, tool_input, options)
 
-    _wrap_error_handler()
+    _wrap_error_handler("_handle_tool_error")
+    _wrap_error_handler("_handle_validation_error")
     Pregel.stream = graph
     Pregel.astream = async_graph
     BaseTool.run = tool
     BaseTool.arun = async_tool
 
 
-def _wrap_error_handler() -> None:
-    handle_error = tool_module._handle_tool_error
+def _wrap_error_handler(name: str) -> None:
+    handle_error = getattr(tool_module, name)
 
     @functools.wraps(handle_error)
     def note_error(error: Exception, **options: Any) -> Any:
         handled_errors.get([]).append(error)
         return handle_error(error, **options)
 
-    tool_module._handle_tool_error = note_error
+    setattr(tool_module, name, note_error)
 
 
 def _current_run() -> GraphRun | None:

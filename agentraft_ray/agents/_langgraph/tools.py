@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config
-from langchain_core.tools import BaseTool
+from langchain_core.tools import BaseTool, ToolException
 from langchain_core.utils.pydantic import model_json_schema
 from langgraph.errors import GraphBubbleUp
 from langgraph.prebuilt import ToolRuntime
@@ -23,12 +24,13 @@ from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._mcp import McpTool
 from agentraft_ray.agents._recorded.prompts import text_of
 from agentraft_ray.agents._results import plain_or
-from agentraft_ray.errors import CallFailed, OutputNotEncodable
+from agentraft_ray.errors import CallFailed, EffectNotPerformed, OutputNotEncodable
 
 handled_errors: ContextVar[list[Exception]] = ContextVar("agentraft_handled_tool_errors")
-"""The exceptions that a tool's `handle_tool_error` has turned into a message."""
+"""The exceptions that a tool's `handle_tool_error` or `handle_validation_error` has received."""
 
 
 async def run_tool(
@@ -41,7 +43,13 @@ async def run_tool(
     """Return the result of `BaseTool.run` or `BaseTool.arun`, from the journal or from `invoke`."""
     call_id = options.get("tool_call_id")
     schema = _schema_of(tool)
-    arguments = to_jsonable_python(_model_arguments(tool_input, schema), fallback=str)
+    mcp = describe_mcp(tool)
+    # A server receives unknown arguments too, and may reject them.
+    is_closed = mcp is not None and schema.get("additionalProperties") is False
+    given = _model_arguments(
+        tool_input, {**schema, "additionalProperties": True} if is_closed else schema
+    )
+    arguments = to_jsonable_python(given, fallback=str)
     is_approved = call_key(tool.name, arguments) in run.approved
     call = AgentToolCall(
         tool.name,
@@ -51,19 +59,15 @@ async def run_tool(
         _view,
         is_approved=is_approved,
         is_for_model=call_id is not None,
-        is_mcp=getattr(getattr(tool, "coroutine", None), "__module__", "") == "langchain.mcp.tools",
+        mcp=mcp,
     )
 
     async def work(config: RunnableConfig) -> Any:
-        errors: list[Exception] = []
-        with invalid_answers_escaping(), assigned(handled_errors, errors):
-            result = await maybe_await(invoke(tool_input, **{**options, "config": config}))
+        result = await _invoke(tool, invoke, tool_input, {**options, "config": config})
         if not isinstance(result, ToolMessage):
             return result
         if result.status == "error":
-            # The tool has handled the cause, but the outcome of an effect depends on it.
-            cause = errors[-1] if errors and run.journal.scope.is_effect else None
-            raise ToolFailed(text_of(result.content)) from cause
+            raise run.report_error_status(tool.name, text_of(result.content))
         plain = _message(tool, call_id, result.content, id=result.id)
         is_text = isinstance(result.content, str) and result.artifact is None
         return result.content if is_text and result == plain else result
@@ -101,6 +105,45 @@ async def run_tool(
             replies[-1].tool_call_id = call_id  # An effect's receipt answers an earlier call.
         return result
     return _message(tool, call_id, result if isinstance(result, str) else as_json(result))
+
+
+async def _invoke(
+    tool: BaseTool, invoke: Callable[..., Any], tool_input: Any, options: Mapping[str, Any]
+) -> Any:
+    """Run a tool, and raise the error that its own handler has turned into a result."""
+    errors: list[Exception] = []
+    try:
+        with invalid_answers_escaping(), assigned(handled_errors, errors):
+            result = await maybe_await(invoke(tool_input, **options))
+    except (ToolException, ValidationError) as error:
+        _expose_cause(error, tool)
+        raise
+    if errors and isinstance(result, ToolMessage) and result.status == "error":
+        raise ToolFailed(text_of(result.content)) from _expose_cause(errors[-1], tool)
+    if errors and options.get("tool_call_id") is None:  # Such a result has no status.
+        raise ToolFailed(text_of(result)) from _expose_cause(errors[-1], tool)
+    return result
+
+
+def describe_mcp(tool: object) -> McpTool | None:
+    """Return the description of a tool of an MCP server, or None for another tool."""
+    if getattr(getattr(tool, "coroutine", None), "__module__", "") != "langchain.mcp.tools":
+        return None
+    about = (getattr(tool, "metadata", None) or {}).get("mcp", {}).get("tool", {})
+    return McpTool(about.get("annotations"), always_calls=True)
+
+
+def _expose_cause(error: Exception, tool: BaseTool) -> Exception:
+    """Set the cause of a tool's error, by which an outage or an effect's outcome is recognized."""
+    # The tool's function may raise a `ValidationError` too, after it has acted.
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    if any(
+        it.f_code.co_name == "_parse_input" and it.f_locals.get("self") is tool for it in frames
+    ):
+        error.__cause__ = EffectNotPerformed()
+    else:
+        error.__cause__ = error.__cause__ or error.__context__
+    return error
 
 
 def _message(tool: BaseTool, call_id: str | None, content: Any, **fields: Any) -> ToolMessage:

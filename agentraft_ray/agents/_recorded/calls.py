@@ -50,6 +50,11 @@ async def fail(journal: StepJournal, error: BaseException) -> NoReturn:
     await journal.host.run(journal.execution.abort_with(error))
 
 
+async def suspend_for(journal: StepJournal, failure: Exception) -> None:
+    """End the attempt with an outage once the step's other calls have ended. Never returns."""
+    await journal.host.run(journal.execution.wait_outside(journal.scope, Pause(failure)))
+
+
 async def restart(journal: StepJournal, error: BaseException) -> NoReturn:
     """Run the step again, so that it receives a stream's recorded `error` without its events.
 

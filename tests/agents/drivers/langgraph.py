@@ -124,5 +124,6 @@ def step(kit: Kit) -> StepFunction:
         stateful=kit.stateful_tools,
         sub_agents=sub_agents,
         effects=kit.effects,
+        read_only=kit.read_only,
         repeatable=kit.repeatable,
     )

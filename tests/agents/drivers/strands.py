@@ -87,5 +87,6 @@ def step(kit: Kit) -> StepFunction:
         lambda ctx: make_agent(kit),
         stateful=kit.stateful_tools,
         effects=kit.effects,
+        read_only=kit.read_only,
         repeatable=kit.repeatable,
     )

@@ -308,18 +308,18 @@ async def test_effect_that_reports_error_runs_again_after_an_answer(provider: Pr
         """Pay."""
         actions.append("pay")
         if len(actions) == 1:
-            raise ToolException("declined")
+            raise ToolException("declined") from TimeoutError()
         return "paid"
 
     pay.handle_tool_error = True
     await run(
         langgraph(
-            create_agent(provider.model("main", calls("pay", {}), calls("pay", {}), DONE), [pay]),
+            create_agent(provider.model("main", calls("pay", {}), DONE), [pay]),
             effects=["pay"],
         ),
         "no",
     )
-    assert provider.requests[-1] == ["Work.", None, "declined", None, "paid"]
+    assert provider.requests[-1] == ["Work.", None, "paid"]
 
 
 async def test_reviewer_response_replaces_the_tool_call(provider: Provider) -> None:

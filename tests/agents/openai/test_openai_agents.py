@@ -234,12 +234,9 @@ async def test_tool_result_as_final_output_keeps_its_class() -> None:
     ) == Item(price=3)
 
 
-async def test_tool_errors_and_timeouts_are_reported_to_the_model() -> None:
+async def test_tool_errors_are_reported_to_the_model() -> None:
     async def broken() -> str:
         raise KeyError("missing")
-
-    async def slow() -> str:
-        return str(await asyncio.Event().wait())
 
     def describe(_: Any, error: Exception) -> str:
         actions.append("describe")
@@ -249,14 +246,12 @@ async def test_tool_errors_and_timeouts_are_reported_to_the_model() -> None:
         function_tool(broken),
         function_tool(broken, name_override="custom", failure_error_function=describe),
         function_tool(broken, name_override="typed", output_type=Item),
-        function_tool(slow, timeout=0.01),
     ]
     backend = Backend(
         steps(main=[[*[(tool.name, {}) for tool in tools], ("look_up", {"wrong": 1})], PAY])
     )
     await check_exact(backend, agent_of(backend, tools=[*tools, look_up, pay]), crashes=False)
     assert backend.requests[-1].results[1] == "KeyError('missing')"
-    assert "timed out" in backend.requests[-1].results[3]
 
 
 async def test_unhandled_tool_error_repeats_only_that_call() -> None:
@@ -326,13 +321,12 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
         actions.append("send")
         await asyncio.Event().wait()
 
-    backend, questions = Backend(steps(main=[("send", {})] * 2)), []
+    backend, questions = Backend(steps(main=[("send", {})])), []
     step = openai_agents(agent_of(backend, tools=[send]), effects=["send"])
     result = await CrashingHost(maker(step)).run(
         Task("Go"), lambda question: questions.append(question) or "yes"
     )
-    told = ["Tool 'send' timed out after 0.01 seconds.", LOST_RESULT]
-    assert (result.output, actions) == (f"main: {told}", ["send"])
+    assert (result.output, actions) == (f"main: {[LOST_RESULT]}", ["send"])
     assert "happened" in questions[0]
 
 

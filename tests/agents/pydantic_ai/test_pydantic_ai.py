@@ -190,25 +190,12 @@ async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any])
         log.append(ctx.retry)
         raise ModelRetry("x" * 70_000)
 
-    async def handles_outage() -> None:
-        log.append("outage")
-        raise ToolFailed("The service is down.") from ConnectionRefusedError()
+    async def fails() -> None:
+        log.append("failure")
+        raise ToolFailed("The order is unknown.") from KeyError("order")
 
-    async def slow() -> None:
-        log.append("slow")
-        await asyncio.Event().wait()
-
-    model = scripted(
-        log,
-        calls("retry"),
-        calls("retry"),
-        calls("handles_outage"),
-        calls("slow"),
-    )
-    await same_as_bare(
-        Agent(model, tools=[retry, handles_outage, Tool(slow, timeout=0.01)], retries=2),
-        log,
-    )
+    model = scripted(log, calls("retry"), calls("retry"), calls("fails"))
+    await same_as_bare(Agent(model, tools=[retry, fails], retries=2), log)
 
 
 async def test_tool_hooks_see_the_original_result(log: list[Any]) -> None:
@@ -267,7 +254,8 @@ async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -
     )
     mail = Tool(lambda: "sent", name="mail", requires_approval=True)
     step = pydantic_ai(
-        Agent(scripted(log, calls("open_issue"), calls("mail")), tools=[mail], toolsets=[toolset])
+        Agent(scripted(log, calls("open_issue"), calls("mail")), tools=[mail], toolsets=[toolset]),
+        effects=["open_issue"],
     )
     assert (await run_step(step, lambda _: "yes")).success
     assert (issues.read_text(), log[-1]) == ("issue ", ["Go", "6", "sent"])

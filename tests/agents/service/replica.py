@@ -59,7 +59,7 @@ def build_pipeline(release: str, client: AsyncOpenAI) -> Pipeline:
         instructions=instructions,
         toolsets=[pydantic_toolset(os.environ["SERVICE_BANK"])],
     )
-    clerk = pydantic_ai(agent, effects=["refund"])
+    clerk = pydantic_ai(agent, effects=["refund"], read_only=["look_up"])
     draft = Step("draft", clerk, verifier=checks, needs_approval=True)
     return Pipeline([draft, *last_steps], name="refunds")
 

@@ -558,15 +558,15 @@ async def test_stateful_tools_run_again(provider: Provider) -> None:
     )
 
 
-async def test_effect_that_returns_an_error_status_is_unknown(provider: Provider) -> None:
+async def test_effect_that_returns_an_error_status_asks_a_human(provider: Provider) -> None:
     @tool
     async def pay() -> dict[str, Any]:
         return {"status": "error", "content": [{"text": "The bank is closed."}]}
 
     provider.scripts["main"] = [calls("pay"), DONE]
     model = provider.bedrock()
-    result = await run(strands(lambda: agent_of(model, pay), effects=["pay"]))
-    assert [effect.status for effect in result.effects] == ["unknown"]
+    result = await run(strands(lambda: agent_of(model, pay), effects=["pay"]), "error")
+    assert [effect.status for effect in result.effects] == ["failed"]
     assert last_results(provider) == ["The bank is closed."]
 
 
@@ -606,7 +606,7 @@ async def test_tool_waits_for_an_outage(provider: Provider) -> None:
 
     provider.scripts["main"] = [calls("pay"), DONE]
     model = provider.bedrock()
-    await run(strands(lambda: agent_of(model, pay), effects=["pay"]))
+    await run(strands(lambda: agent_of(model, pay), atomic=["pay"]))
     assert last_results(provider) == ["paid"]
 
 

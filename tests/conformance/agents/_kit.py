@@ -91,10 +91,12 @@ class Kit:
         stateful_tools: The names of the tools to declare as changing the state, or None.
         effects: The names of the tools to declare as effects.
         repeatable: The names of the tools to declare as repeatable.
+        read_only: The names of the MCP tools to declare as reads.
         mcp_url: The address of an MCP server whose tools every agent must also have, or None.
     """
 
     prompt = ROOT_TASK
+    read_only: tuple[str, ...] = ()
     mcp_url: str | None = None
 
     def __init__(self, spec: AgentSpec, port: int) -> None:

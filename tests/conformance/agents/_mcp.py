@@ -128,6 +128,9 @@ class _Kit(Kit):
         super().__init__(spec, port=0)
         self.mcp_url = mcp_url
         self._world = world
+        if mcp_url:  # The server offers all of its tools, and has no annotations.
+            self.effects, self.repeatable = ["pay", "send"], ["refund"]
+            self.read_only = ("fail", "look_up")
 
     def tools(self, depth: int) -> list[str]:
         remote = _REMOTE_TOOLS if self.mcp_url else ()
