@@ -124,6 +124,7 @@ def step(kit: Kit) -> StepFunction:
         stateful=kit.stateful_tools,
         sub_agents=sub_agents,
         effects=kit.effects,
+        atomic=kit.atomic,
         read_only=kit.read_only,
         repeatable=kit.repeatable,
     )

@@ -80,6 +80,7 @@ def step(kit: Kit) -> StepFunction:
         context=context,
         stateful=kit.stateful_tools,
         effects=kit.effects,
+        atomic=kit.atomic,
         read_only=kit.read_only,
         repeatable=kit.repeatable,
         on_stream=(lambda event: None) if kit.streamed else None,

@@ -106,6 +106,7 @@ def step(kit: Kit) -> StepFunction:
         deps=deps,
         stateful=kit.stateful_tools,
         effects=kit.effects,
+        atomic=kit.atomic,
         read_only=kit.read_only,
         repeatable=kit.repeatable,
         sub_agents=sub_agents,

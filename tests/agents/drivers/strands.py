@@ -87,6 +87,7 @@ def step(kit: Kit) -> StepFunction:
         lambda ctx: make_agent(kit),
         stateful=kit.stateful_tools,
         effects=kit.effects,
+        atomic=kit.atomic,
         read_only=kit.read_only,
         repeatable=kit.repeatable,
     )

@@ -91,11 +91,13 @@ class Kit:
         stateful_tools: The names of the tools to declare as changing the state, or None.
         effects: The names of the tools to declare as effects.
         repeatable: The names of the tools to declare as repeatable.
+        atomic: The names of the tools to declare as atomic, or None.
         read_only: The names of the MCP tools to declare as reads.
         mcp_url: The address of an MCP server whose tools every agent must also have, or None.
     """
 
     prompt = ROOT_TASK
+    atomic: list[str] | None = None
     read_only: tuple[str, ...] = ()
     mcp_url: str | None = None
 

@@ -21,9 +21,6 @@ import httpx2
 from mcp.server.mcpserver.exceptions import ToolError as ServerToolError
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
-from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.agents import current_step
-from agentraft_ray.agents._recorded.calls import fail
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing._crashes import CrashingHost
 from tests.conformance.agents._kit import Driver, Kit, State, ToolError
@@ -131,6 +128,8 @@ class _Kit(Kit):
         if mcp_url:  # The server offers all of its tools, and has no annotations.
             self.effects, self.repeatable = ["pay", "send"], ["refund"]
             self.read_only = ("fail", "look_up")
+        else:  # Like an MCP tool, each of these tools makes one request and nothing else.
+            self.atomic = sorted({tool for _, tool in self._tools} & EFFECTS)
 
     def tools(self, depth: int) -> list[str]:
         remote = _REMOTE_TOOLS if self.mcp_url else ()
@@ -143,21 +142,12 @@ class _Kit(Kit):
         fault = world.next_fault(tool, argument)
         if fault in ("429", "503"):
             response = httpx2.Response(int(fault), request=httpx2.Request("POST", "http://tool"))
-            try:
-                response.raise_for_status()
-            except httpx2.HTTPStatusError as error:
-                if fault == "503" and tool in EFFECTS:
-                    raise ToolError("The service is busy.") from error
-                raise
+            response.raise_for_status()
         result = world.serve(tool, argument)
         if fault == "crash":
             world.crash()
         elif fault is not None:
-            lost = TimeoutError() if fault == "timeout" else ConnectionResetError()
-            if tool in EFFECTS:
-                raise ToolError("The reply was lost.") from lost
-            # Some frameworks would tell the model, and others would raise the error.
-            await fail(journal_of(current_step()), lost)
+            raise TimeoutError if fault == "timeout" else ConnectionResetError
         if tool == "fail":
             raise ToolError("The tool has failed.")
         return result
