@@ -39,6 +39,7 @@ from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import by_name, normalize_arguments
 from agentraft_ray.agents._confirmations import Confirmations, Risk
+from agentraft_ray.agents._displays import Display
 from agentraft_ray.agents._mcp import McpTool, ToolRequests, find_invalid_argument
 from agentraft_ray.agents._mcp_sessions import McpSession, ReadOutcome, SessionCall
 from agentraft_ray.agents._options import AgentOptions
@@ -190,6 +191,7 @@ class AgentRun:
         self.journal = journal_of(ctx)
         self.root = self.journal.scope
         self.codec = ResultCodec()
+        self.display = Display(ctx)
         self.waits_for_outage = options.on_outage == "wait"
         # The Python tools that may appear later, unless a hook renames them.
         self.expected_tools: Collection[str] = ()

@@ -144,7 +144,7 @@ def openai_agents(
             repeating the conversation.
         on_stream: If set, the agent runs in streaming mode, and this sync or async function
             receives each event while it arrives. Streamed text is unverified, and a retry or a
-            replay streams it again.
+            replay streams it again. An error of the function is only logged.
         session: Not supported.
         conversation_id: Not supported.
 
@@ -190,6 +190,7 @@ def openai_agents(
             start = agent.clone(input_guardrails=run.isolate_guardrails(agent.input_guardrails))
         run_once = functools.partial(
             _run_once,
+            run,
             on_stream,
             start,
             run_config=own_config,
@@ -481,13 +482,16 @@ def _wrap_tool_listing() -> None:
     Agent.get_all_tools = get_recorded_tools
 
 
-async def _run_once(on_stream: Callable[..., object] | None, *args: Any, **options: Any) -> Any:
+async def _run_once(
+    run: AgentRun, on_stream: Callable[..., object] | None, *args: Any, **options: Any
+) -> Any:
     if on_stream is None:
         return await Runner.run(*args, **options)
     result = Runner.run_streamed(*args, **options)
     try:
         async for event in result.stream_events():
-            await maybe_await(on_stream(event))
+            with run.display.showing():
+                await maybe_await(on_stream(event))
     except BaseException:
         result.cancel()
         raise

@@ -10,7 +10,7 @@ import json
 import sys
 import types
 import typing
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
@@ -152,7 +152,7 @@ def pydantic_ai(
         toolsets: Additional toolsets.
         capabilities: Additional capabilities.
         event_stream_handler: A handler that receives events while they arrive. Streamed text is
-            unverified, and a retry or a replay streams it again.
+            unverified, and a retry or a replay streams it again. Its errors are only logged.
 
     Raises:
         InvalidConfig: `agent` is not an agent, a tool name is unknown, `deps` is given without
@@ -184,6 +184,7 @@ def pydantic_ai(
         advice="For a tool of an agent that another tool runs, list that agent in sub_agents=.",
     )
     make_deps = options.state_factory(deps, "deps")
+    handler = event_stream_handler or agent.event_stream_handler
     expected = _function_tools([leaf for one in all_toolsets for leaf in _list_leaves(one)]).keys()
     later = [one for member in sub_agents for one in member.toolsets if _list_mcp_toolsets(one)]
 
@@ -214,7 +215,7 @@ def pydantic_ai(
                     *capabilities,
                     *([] if agent in sub_agents else [_Hooks(run, later)]),
                 ],
-                event_stream_handler=event_stream_handler,
+                event_stream_handler=handler and functools.partial(_show, run, handler),
                 infer_name=False,
             )
         return result.output
@@ -459,6 +460,44 @@ def _replace_lost_session(toolset: Any) -> Any:
     vars(own).pop("_enter_lock", None)
     vars(own).update(_running_count=0, _exit_stack=None)
     return own
+
+
+class _Events:
+    """The events of a stream. `error` is the stream's own exception, which passes its handler."""
+
+    def __init__(self, events: AsyncIterable[Any]) -> None:
+        self.error: Exception | None = None
+        self._events = aiter(events)
+
+    def __aiter__(self) -> _Events:
+        return self
+
+    async def __anext__(self) -> Any:
+        try:
+            return await anext(self._events)
+        except StopAsyncIteration:
+            raise
+        except Exception as error:
+            self.error = error
+            raise
+
+
+async def _show(
+    run: AgentRun,
+    handler: EventStreamHandler[Any],
+    ctx: RunContext[Any],
+    stream: AsyncIterable[Any],
+) -> None:
+    """Pass a stream to its handler. The framework reads the events that the handler leaves."""
+    events = _Events(stream)
+    with run.display.showing():
+        try:
+            await handler(ctx, events)
+        except Exception:
+            if events.error is None:
+                raise
+    if events.error is not None:
+        raise events.error
 
 
 @contextlib.contextmanager

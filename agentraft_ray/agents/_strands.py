@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import functools
 import json
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
@@ -200,6 +201,7 @@ class _Hooks:
             agents += {other: None for other in inner if other and other not in agents}
             _check_agent(agent)
             self._agents.append(agent)
+            agent.callback_handler = functools.partial(self._show, agent.callback_handler)
             agent.add_middleware(ExecuteToolStage, self._execute_tool)
             agent.add_middleware(InvokeModelStage.Output, _continued_after_masking)
             for event, hook in (
@@ -259,6 +261,10 @@ class _Hooks:
                 f"{calls[0]['toolUseId']!r} twice. Strands would apply one answer to all of them."
             )
         return sorted(calls, key=lambda call: interrupt.id.find(call["toolUseId"]))[-1:]
+
+    def _show(self, handler: Callable[..., object], /, **event: Any) -> None:
+        with self._run.display.showing():
+            handler(**event)
 
     def _note_denial(self, event: BeforeInvocationEvent | BeforeModelCallEvent) -> None:
         self.is_denied |= event.agent is self._agents[0] and bool(event.cancel)

@@ -161,6 +161,18 @@ async def test_replay_streams_the_recorded_reply_unless_it_skips_the_node(
     assert len(provider.server.requests) == 1
 
 
+@pytest.mark.parametrize("make", ADAPTERS)
+async def test_error_of_a_handler_is_only_logged(
+    server: ModelServer, make: Callable[[Hear], Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    def hear(event: object) -> None:
+        raise ConnectionResetError("The viewer has left.")
+
+    result = await run(make(hear))
+    assert (result.output, len(server.requests)) == ("Rose by 1.", 1)
+    assert "The viewer has left." in caplog.text
+
+
 async def test_tool_of_a_cut_off_stream_never_runs(server: ModelServer) -> None:
     paid = []
 
