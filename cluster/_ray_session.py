@@ -21,7 +21,11 @@ from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.identity import digest
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer
-from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
+from agentraft_ray.cluster._ray_security import (
+    ensure_private_token,
+    private_temp_directory,
+    warn_if_unprotected,
+)
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -84,6 +88,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
             logging_level="error",
             namespace=names.NAMESPACE,
             _node_ip_address="127.0.0.1",
+            _temp_dir=str(private_temp_directory()),
         )
     return True
 

@@ -28,9 +28,11 @@ from agentraft_ray._worker.compiled_pipeline import (
     compile_pipeline,
 )
 from agentraft_ray._worker.local_breakers import LocalBreakers
+from agentraft_ray._worker.named_models import find_step_with_model
 from agentraft_ray._worker.step_runner import StepRunner
 from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.checkpoint._default_store import DefaultStore
 from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import CheckpointStore
@@ -156,10 +158,12 @@ def wrap(
         pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
         verifier: The verifier for the outputs of all steps, or its import path. It may be a
             function or a list, and applies in addition to each step's own verifier. The default
-            applies rules, and then the model that the environment configures, if any.
+            applies rules, and then the judge that the environment selects, if any. Credentials
+            alone select a judge only if no step names a model.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
-            configured store, and to "memory" if none is configured.
+            configured store, and otherwise to memory. A batch, or a run with your own id, starts an
+            effect only if you have chosen a store, which may be "memory".
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it. Child runs do not inherit it.
         failure_threshold: The number of consecutive rejections that opens a step's circuit breaker,
@@ -410,12 +414,14 @@ def warn_about_missing(verifiers: Iterable[Verifier]) -> None:
 def default_verifier(pipeline: Pipeline) -> Verifier:
     """Return the default verifier: rules, then the model that the environment configures."""
     from agentraft_ray._providers import PROVIDER_VARIABLE  # noqa: PLC0415 - slow import
-    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415
+    from agentraft_ray.verifier.llm._verifier import detect, detect_for_pipeline  # noqa: PLC0415
 
     if os.environ.get(PROVIDER_VARIABLE, "").strip():
         return TieredVerifier(l2=detect(os.environ))
     is_judged = any(map(ImplicitVerifier.judges, pipeline.block))
-    return ImplicitVerifier(l2=detect(os.environ) if is_judged else None)
+    if not is_judged:
+        return ImplicitVerifier()
+    return ImplicitVerifier(l2=detect_for_pipeline(os.environ, find_step_with_model(pipeline)))
 
 
 def _reject_cluster_settings(**given: object) -> None:
@@ -537,8 +543,8 @@ def _open_store(
 ) -> tuple[RunStore, Mirror | None]:
     from agentraft_ray._settings import create_settings, create_store, limits_of  # noqa: PLC0415 - slow import
 
-    if store is None:
-        store = deployment.store if create_settings().names_a_store else "memory"
+    if store is None and create_settings().names_a_store:
+        store = deployment.store
     if isinstance(store, str | Path) and store != "memory":
         return create_store(deployment, cipher), None
     if archive not in {None, "off"}:
@@ -563,4 +569,6 @@ def _open_store(
             f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
             "in-memory log. For a durable log, pass store='embedded' or a server's URL."
         )
-    return InMemoryCheckpointStore(limits=limits_of(deployment)), mirror
+    is_chosen = store is not None or "durability" in deployment.model_fields_set
+    store_class = InMemoryCheckpointStore if is_chosen else DefaultStore
+    return store_class(limits=limits_of(deployment)), mirror
