@@ -112,7 +112,7 @@ async def handle_ticket(model: str, directory: Path) -> bool:
         result = await coordinator.run(TASK)
         if any(wait.kind == "answer" for wait in result.waits):
             answer = "yes" if shop.refunds() else "no"
-            print(f"question  {result.waits[0].detail} {answer}")
+            print(f"question  {result.waits[0].detail.splitlines()[0]} {answer}")
             await coordinator.answer(TASK.id, answer)
             result = await coordinator.resume(TASK.id)
     for call in result.blocked:
