@@ -16,7 +16,14 @@ from agentraft_ray._providers.attachments import Content, join_contents, text_in
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["detect_truncation", "filled_context"]
+__all__ = [
+    "FILLER",
+    "detect_truncation",
+    "filled_context",
+    "generous_token_count",
+    "is_capped",
+    "is_ollama",
+]
 
 Probe = Callable[[str, Content], Awaitable[Completion | VerifierFault]]
 """A function that sends a system prompt and a user prompt with a minimal output limit."""
@@ -31,7 +38,7 @@ _MAX_KEPT_TOKENS = 16
 _MAX_CHARS_PER_TOKEN = 6  # English text has 4 to 5 characters per token.
 _TEMPLATE_TOKENS = 32
 _SHORT_TOKEN = re.compile(r"[A-Za-z]{1,4}|[^ ]")
-_FILLER = " example"  # This is a single token in common vocabularies.
+FILLER = " example"  # This is a single token in common vocabularies.
 _MAX_FILLER_TOKENS = 4
 
 
@@ -59,7 +66,12 @@ async def detect_truncation(
     if not _is_suspicious(config, system, user, reply):
         return None
     try:
-        if not await _is_capped(system, user, reply, probe):
+        if not await is_capped(
+            reply.tokens_in,
+            reply.tokens_out,
+            lambda filler: _count(probe, system, join_contents(user, filler)),
+            lambda: _count(probe, FILLER, FILLER),
+        ):
             return None
     except _ProbeFailedError as failure:
         # A server that rejects the longer prompt does not truncate silently.
@@ -72,6 +84,11 @@ async def detect_truncation(
     return VerifierFault(FaultKind.TOO_LONG, message, config.endpoint)
 
 
+def is_ollama(base_url: str | None, fingerprint: object) -> bool:
+    """Return whether a server's port, or the ``system_fingerprint`` of its reply, is Ollama's."""
+    return fingerprint == _OLLAMA_FINGERPRINT or urlsplit(base_url or "").port == _OLLAMA_PORT
+
+
 def _is_suspicious(config: ProviderConfig, system: str, user: Content, reply: Completion) -> bool:
     """Return whether the reply's prompt token count should be checked with a probe.
 
@@ -80,10 +97,7 @@ def _is_suspicious(config: ProviderConfig, system: str, user: Content, reply: Co
     count = reply.tokens_in
     if not config.is_third_party or not count:
         return False
-    if (
-        reply.fingerprint == _OLLAMA_FINGERPRINT
-        or urlsplit(config.base_url or "").port == _OLLAMA_PORT
-    ):
+    if is_ollama(config.base_url, reply.fingerprint):
         return True
     if count < _MIN_CONTEXT_TOKENS:
         return False
@@ -92,37 +106,43 @@ def _is_suspicious(config: ProviderConfig, system: str, user: Content, reply: Co
         return True
     is_round = any((count + 1) % step <= _MAX_KEPT_TOKENS for step in _CONTEXT_STEPS)
     # The tokens of an image depend on the model, so they have no upper bound.
-    return is_round and (not isinstance(user, str) or count <= _generous_token_count(prompt))
+    return is_round and (not isinstance(user, str) or count <= generous_token_count(prompt))
 
 
-def _generous_token_count(prompt: str) -> int:
+def generous_token_count(prompt: str) -> int:
+    """Return a number of tokens that the text does not exceed with common tokenizers."""
     # A tokenizer may fall back to one token per byte.
     extra_bytes = len(prompt.encode("utf-8", "replace")) - len(prompt)
     return len(_SHORT_TOKEN.findall(prompt)) + extra_bytes + _TEMPLATE_TOKENS
 
 
-async def _is_capped(system: str, user: Content, reply: Completion, probe: Probe) -> bool:
+async def is_capped(
+    tokens_in: int,
+    tokens_out: int,
+    count_with: Callable[[str], Awaitable[int]],
+    count_short_prompt: Callable[[], Awaitable[int]],
+) -> bool:
     """Return whether the token count stops growing when the prompt is extended.
 
     The prompt is extended by the length of the reply, because Ollama also discards part of the
     prompt when the context fills up during generation.
+
+    Args:
+        tokens_in: The reported size of the prompt.
+        tokens_out: The size of the reply.
+        count_with: Returns the reported size of the prompt with this filler.
+        count_short_prompt: Returns the reported size of another, very short prompt.
     """
-    words = max(1, reply.tokens_out)
-    longer = await _count(probe, system, join_contents(user, _FILLER * words))
-    if words <= longer - reply.tokens_in <= _MAX_FILLER_TOKENS * words:
+    words = max(1, tokens_out)
+    longer = await count_with(FILLER * words)
+    if words <= longer - tokens_in <= _MAX_FILLER_TOKENS * words:
         return False
     # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only
     # equal counts prove truncation.
-    if (
-        longer != reply.tokens_in
-        and await _count(
-            probe, system, join_contents(user, _FILLER * (3 * words + _TEMPLATE_TOKENS))
-        )
-        != longer
-    ):
+    if longer != tokens_in and await count_with(FILLER * (3 * words + _TEMPLATE_TOKENS)) != longer:
         return False
     # Some proxies report the same count for every prompt.
-    return await _count(probe, _FILLER, _FILLER) != longer
+    return await count_short_prompt() != longer
 
 
 class _ProbeFailedError(Exception):
