@@ -23,7 +23,6 @@ from agentraft_ray._prompts.inputs import with_loaded_files
 from agentraft_ray._prompts.retries import describe_rejection, read_noted_output
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import maybe_await
-from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.content import files_in, texts_in
@@ -40,7 +39,12 @@ from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import by_name, normalize_arguments
 from agentraft_ray.agents._confirmations import Confirmations, Risk
 from agentraft_ray.agents._displays import Display
-from agentraft_ray.agents._mcp import McpTool, ToolRequests, find_invalid_argument
+from agentraft_ray.agents._mcp import (
+    McpTool,
+    ToolRequests,
+    declaration_error,
+    find_invalid_argument,
+)
 from agentraft_ray.agents._mcp_sessions import McpSession, ReadOutcome, SessionCall
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import (
@@ -308,10 +312,12 @@ class AgentRun:
                 f"    read_only={list(options.read_only)},"
             )
 
+    def has_session(self, name: str) -> bool:
+        """Return True for a known MCP tool whose calls share the state of a session."""
+        return name in self._mcp_tools and self._mcp_tools[name].client is not None
+
     async def _wait_for_new_code(self, problem: str) -> NoReturn:
-        """Stop the run until it is resumed. A failure would end the runs that were open before."""
-        outage = Outage(FaultKind.BAD_REQUEST, is_harmless=True)
-        await fail(self.journal, KnownOutage(problem, outage=outage))
+        await fail(self.journal, declaration_error(problem))
 
     async def approve(self, name: str, arguments: Any) -> bool:
         """Ask a human whether a tool call may run. The answer covers one execution."""
@@ -321,37 +327,59 @@ class AgentRun:
         answer = self.journal.question(self.journal.scope, text, ("yes", "no"), approves=call)
         return bool(await maybe_await(answer) == "yes")
 
-    async def run_tool(self, call: AgentToolCall, work: Work) -> Any:
+    async def run_tool(
+        self,
+        call: AgentToolCall,
+        work: Work,
+        around: Callable[[Work], Awaitable[Any]] = lambda perform: perform(),
+        passthrough: tuple[type[BaseException], ...] = (),
+    ) -> Any:
         """Return the result of a tool call, from the journal or from `work`.
+
+        Args:
+            call: The call.
+            work: Runs the framework's tool.
+            around: Runs its argument, which performs the call, inside the recorded call.
+            passthrough: The exceptions that are no outcome, and are therefore not recorded.
 
         Raises:
             ToolFailed: `work` has raised it, or the call was blocked or is a repeat.
             ToolPaused: `work` has raised it.
         """
+        send = functools.partial(self._send, call, work)
+
+        def record(perform: Work) -> Awaitable[Any]:
+            return self._record(call, lambda: around(perform), passthrough)
+
+        def send_alone() -> Awaitable[Any]:
+            return send(ToolRequests(self.journal, call.mcp))
+
         if call.mcp is None or call.mcp.client is None:
-            return await self.record(call, lambda: self.perform(call, work))
+            return await record(lambda: self._perform(call, send_alone, None))
         client = call.mcp.client
         session = self._sessions.setdefault(id(client), McpSession(client))
-        return await self._run_in_session(call, work, session)
+        sender = SessionCall(self.journal, session, call.name, call.mcp, send, call.view)
+        return await self._run_in_session(call, sender, record)
 
-    async def _run_in_session(self, call: AgentToolCall, work: Work, session: McpSession) -> Any:
+    async def _run_in_session(
+        self, call: AgentToolCall, sender: SessionCall, record: Callable[[Work], Awaitable[Any]]
+    ) -> Any:
         """Run or replay an MCP tool. A replayed read is repeated before the session's next call."""
         is_effect = self._is_named_effect(call)
-        send = functools.partial(self._send, call, work)
-        sender = SessionCall(self.journal, session, call.name, call.mcp, send, call.view)
+        session = sender.session
 
         async def restore_and_perform() -> Any:
             await session.restore()
             return await self._perform(call, sender.send, session)
 
         try:
-            result = await self.record(call, restore_and_perform)
+            result = await record(restore_and_perform)
         except ToolFailed as failure:
             if not is_effect:
                 session.note_read(sender, ReadOutcome(str(failure), has_failed=True))
             raise
         if not is_effect:
-            session.note_read(sender, ReadOutcome(call.view(result)))
+            session.note_read(sender, ReadOutcome(sender.show(result)))
         elif sender.outcome is None:
             is_stateful = call.name in (self.options.stateful or ())
             session.note_replayed_effect(call.name, is_stateful=is_stateful)
@@ -377,13 +405,8 @@ class AgentRun:
         """
         return ToolRefused(text) if name in (self.options.atomic or ()) else ToolFailed(text)
 
-    async def perform(self, call: AgentToolCall, work: Work) -> Any:
-        """Run `work`, as an effect if the tool is known as one or the call was approved."""
-        return await self._perform(
-            call, lambda: self._send(call, work, ToolRequests(self.journal, call.mcp)), None
-        )
-
     async def _perform(self, call: AgentToolCall, work: Work, session: McpSession | None) -> Any:
+        """Run `work`, as an effect if the tool is known as one or the call was approved."""
         gate = self.journal.gate
         declared = self._declaration(call)
         # The framework may require approval only for some arguments, or no longer at all.
@@ -465,8 +488,8 @@ class AgentRun:
             return results[-1]
         return LOST_RESULT if receipt is None else self.codec.unpack(receipt, call.view)
 
-    async def record(
-        self, call: AgentToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()
+    async def _record(
+        self, call: AgentToolCall, work: Work, passthrough: tuple[type[BaseException], ...]
     ) -> Any:
         """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
         is_declared = self._declaration(call) is not None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.outages import KnownOutage, Outage, outage_of
 from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray._values.json_schema import Schema
 from agentraft_ray._worker.effects.mcp_requests import (
@@ -18,6 +18,7 @@ from agentraft_ray._worker.effects.mcp_requests import (
     unsent_failure,
 )
 from agentraft_ray._worker.step_journal import StepJournal
+from agentraft_ray.taxonomy import FaultKind
 
 _MAX_PROBLEM_CHARS = 1_000
 
@@ -62,22 +63,45 @@ def find_invalid_argument(arguments: Mapping[str, Any], schema: Schema) -> str |
     return None if error is None else f"{error.json_path}: {error.message}"[:_MAX_PROBLEM_CHARS]
 
 
-def ending_on_mcp_outage(journal: StepJournal) -> AbstractContextManager[None]:
-    """End the attempt if an MCP request meets an outage that a model might be told.
+def declaration_error(problem: str) -> KnownOutage:
+    """Return the error that stops a run until it is resumed with other declarations.
+
+    A failure would end the runs that were open before a release or a server changed.
+    """
+    return KnownOutage(problem, outage=Outage(FaultKind.BAD_REQUEST, is_harmless=True))
+
+
+@contextmanager
+def checking_mcp_requests(journal: StepJournal, read_only: Collection[str]) -> Iterator[None]:
+    """End the attempt before an agent's undeclared MCP call, or after its request's outage.
 
     This covers handshakes, lists of tools, and the tools of agents that no adapter reaches. A
-    recorded call without a model handles its own errors.
+    recorded call without a model is a read by declaration, and handles its own errors.
     """
     root = journal.scope
 
-    def end_attempt(failure: Exception) -> None:
+    def is_agent() -> bool:
         scope = journal.scope
-        is_agent = scope is root or (scope.is_generated and not scope.is_in_effect)
-        is_own = running_step.get() is journal.host.ctx  # A child run inherits this callback.
-        if is_own and is_agent and outage_of(failure) is not None:
+        is_own = running_step.get() is journal.host.ctx  # A child run inherits these callbacks.
+        return is_own and (scope is root or (scope.is_generated and not scope.is_in_effect))
+
+    def end_attempt(failure: Exception) -> None:
+        if is_agent() and outage_of(failure) is not None:
             journal.execution.abort_soon(failure)
 
-    return assigned(on_mcp_failure, end_attempt)
+    def check_declared(request: McpRequest) -> None:
+        is_read = request.tool in read_only or McpTool(request.annotations).is_writing is False
+        if is_agent() and not is_read and not journal.scope.is_in_guard:
+            problem = (
+                f"the MCP tool {request.tool!r} must be declared, because a replay would run it "
+                "again. Call it from a function with @guard.effect, and resume the run. If it "
+                f"changes nothing, pass read_only={[*sorted(read_only), request.tool]} to "
+                "recorded() or the adapter."
+            )
+            journal.execution.reject(declaration_error(problem))
+
+    with assigned(on_mcp_failure, end_attempt), assigned(before_mcp_call, check_declared):
+        yield
 
 
 class ToolRequests:
@@ -99,6 +123,7 @@ class ToolRequests:
         self._session = session
         self._scope = journal.scope
         self._notify_step = on_mcp_failure.get()
+        self._check_in_step = before_mcp_call.get()
         self._failures: list[Exception] = []
 
     @property
@@ -143,6 +168,8 @@ class ToolRequests:
 
     def _note_call(self, request: McpRequest) -> None:
         """Note a call of a server's tool, or raise to prevent a framework's retry."""
+        if self._tool is None and self._check_in_step is not None:
+            self._check_in_step(request)  # A Python tool may run an agent with its own servers.
         last = self.last_call
         if last is not None and last.is_write and self._scope.is_effect:
             # A Python tool may handle the error of one server's tool, and then call another.

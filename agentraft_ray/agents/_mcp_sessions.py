@@ -37,7 +37,7 @@ class SessionCall:
     journal: StepJournal
     session: McpSession
     name: str
-    tool: McpTool | None
+    tool: McpTool
     work: Callable[[ToolRequests], Awaitable[Any]]
     view: Callable[[Any], Any]
     outcome: ReadOutcome | None = None
@@ -54,8 +54,21 @@ class SessionCall:
             last = requests.last_call
             if last is not None and (last.error is None or last.has_own_error):
                 self.session.connection = last.session
-        self.outcome = ReadOutcome(self.view(result), requests.has_own_error)
+        self.outcome = ReadOutcome(self.show(result), requests.has_own_error)
         return result
+
+    def show(self, result: Any) -> Any:
+        """Return the part of a result by which two answers are compared."""
+        shown = self.view(result)
+        if not isinstance(shown, list):
+            return shown
+        # LangChain gives each block of content a random id.
+        return [
+            {**block, "id": None}
+            if isinstance(block, dict) and str(block.get("id")).startswith("lc_")
+            else block
+            for block in shown
+        ]
 
     async def repeat(self) -> ReadOutcome:
         """Send the call, and return the session's answer. Only an outage is raised."""

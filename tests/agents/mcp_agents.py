@@ -138,7 +138,8 @@ async def make_step(framework: str, model: Any, server: Any, **options: Any) -> 
 
         chat = ChatOpenAI(model="any", base_url=model, **_CLIENT)
         return agents.langgraph(create_agent(chat, await langchain_tools(server)), **options)
-    return recorded(_plain_loop(model, server, **options))
+    read_only = options.pop("read_only", ())
+    return recorded(_plain_loop(model, server, **options), read_only=read_only)
 
 
 def _plain_loop(model: str, server: Any, effects: Any = (), guard: Any = None) -> Any:

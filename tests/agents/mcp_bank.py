@@ -75,8 +75,7 @@ class Bank:
     async def step(self, framework: str, *turns: list[Any], server: Any = None, **options: Any):
         self.turns = list(turns)
         options = options or {"effects": ["pay"]}
-        if framework != "recorded":
-            options.setdefault("read_only", ["balance"])
+        options.setdefault("read_only", ["balance"])
         url = self.model.base_url("openai")
         return await make_step(framework, url, server or self.service.url, **options)
 

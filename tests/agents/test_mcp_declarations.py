@@ -173,3 +173,26 @@ async def test_effect_that_has_run_as_a_read_asks_first(
         await coordinator.answer(run_id, "continue")
         assert (await coordinator.resume(run_id)).output == "paid"
     assert bank.payments == [5, 5]
+
+
+async def test_undeclared_tool_of_a_recorded_step_does_not_run(bank: Bank) -> None:
+    result = await run(await bank.step("recorded", [BALANCE], read_only=[]))
+    assert [wait.kind for wait in result.waits] == ["outage"]
+    assert "read_only=['balance']" in result.error
+    assert bank.told == []
+
+    await annotate(bank, balance={"readOnlyHint": True})
+    result = await run(await bank.step("recorded", [BALANCE], [PAY], read_only=[]))
+    assert result.output == "100 euros, paid"
+
+
+async def test_undeclared_tool_of_an_agent_inside_a_tool_does_not_run(bank: Bank) -> None:
+    from pydantic_ai import Agent
+
+    async def delegate() -> str:
+        return (await clerk.run("delegated")).output
+
+    model = pydantic_model(Model([("delegate", {})], inner=([PAY],)))
+    clerk = Agent(model, toolsets=[pydantic_toolset(bank.service.url)])
+    result = await run(agents.pydantic_ai(Agent(model, tools=[delegate])))
+    assert ("the MCP tool 'pay' must be declared" in result.error, bank.payments) == (True, [])

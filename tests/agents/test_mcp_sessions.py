@@ -15,7 +15,7 @@ from tests.agents.mcp_agents import make_step
 from tests.mcp_service import McpService, short_outage_pauses
 from tests.worker.helpers import TASK, coordinator_for
 
-# LangGraph connects for each call.
+# Over HTTP, LangGraph connects for each call. Its own folder has the test for stdio.
 pytestmark = pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai", "strands"])
 
 USE = ("use", {"name": "staging"})

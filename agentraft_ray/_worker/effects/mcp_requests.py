@@ -3,7 +3,7 @@
 The SDK replaces an HTTP status with a generic error, and ends a whole session after one network
 error. Agent frameworks then pass that error to their model as text. The hook sets the cause of the
 SDK's error, so that the ordinary rules for outages and effects apply, and reports the failure to
-`on_mcp_failure`. Outside a step, each wrapper only calls the original method.
+`on_mcp_failure`. Outside a step, the wrappers change no request or result.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ _ACCEPTED_TYPES = "application/json, text/event-stream"
 # The SDK sends each message in the context of its sender.
 _current_request: ContextVar[McpRequest | None] = ContextVar("agentraft_mcp_request", default=None)
 _lost_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+_annotations: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 _stateless_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -105,14 +106,16 @@ class McpRequest:
 
     Attributes:
         session: The `ClientSession`.
+        tool: The name of the tool that the request calls, or "".
         response: The HTTP response, or None.
         error: The exception of the SDK, or None.
         has_own_error: Whether the server or its tool has answered with an error.
         is_write: Whether the request may have run a tool.
     """
 
-    def __init__(self, session: Any, method: str) -> None:
+    def __init__(self, session: Any, method: str, tool: str = "") -> None:
         self.session = session
+        self.tool = tool
         self.response: Any = None
         self.error: BaseException | None = None
         self.has_own_error = False
@@ -120,6 +123,11 @@ class McpRequest:
         self._network_error: Exception | None = None
         self._method = method
         self._was_closed = _is_closed(session)
+
+    @property
+    def annotations(self) -> Any:
+        """The annotations of the called tool, or None unless the session has listed any."""
+        return _annotations.get(self.session, {}).get(self.tool)
 
     @property
     def misread_answer(self) -> str | None:
@@ -259,7 +267,12 @@ def _hook_session(module: ModuleType) -> None:
     @functools.wraps(send_request)
     async def observed_request(self: Any, request: Any, *args: Any, **options: Any) -> Any:
         send = functools.partial(send_request, self, request, *args, **options)
-        return await _observe(self, request.method, send)
+        tool = request.params.name if request.method == "tools/call" else ""
+        result = await _observe(self, request.method, send, tool)
+        if request.method == "tools/list":  # The user may list the tools before any step runs.
+            listed = {it.name: it.annotations for it in getattr(result, "tools", ())}
+            _annotations.setdefault(self, {}).update(listed)
+        return result
 
     @functools.wraps(send_discover)
     async def observed_discover(self: Any, *args: Any, **options: Any) -> Any:
@@ -291,10 +304,12 @@ def _reject_requests(session: Any) -> None:
     session.send_request = rejected_request
 
 
-async def _observe(session: Any, method: str, send: Callable[[], Awaitable[Any]]) -> Any:
+async def _observe(
+    session: Any, method: str, send: Callable[[], Awaitable[Any]], tool: str = ""
+) -> Any:
     if running_step.get() is None:
         return await send()
-    return await McpRequest(session, method).run(send)
+    return await McpRequest(session, method, tool).run(send)
 
 
 def _hook_http(httpx: ModuleType) -> None:

@@ -282,6 +282,9 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         if name in stateful:
             run.check_runs_again(name)
         is_stateful = not stateful.isdisjoint([name, *tools])
+        # A new MCP session needs the calls that the node has made in the old one.
+        has_session = any(map(run.has_session, tools))
+        is_stateful |= has_session and not run.journal.execution.has_result(scope.path)
         try:
             # The output of a subgraph or tool node follows from the recorded calls inside it.
             if is_stateful or isinstance(inner, Pregel) or _only_calls_tools(inner):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
@@ -21,7 +22,8 @@ from pydantic_core import to_jsonable_python
 from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
-from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
+from agentraft_ray._worker.effects.mcp_requests import may_keep_state
+from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed, Work
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._mcp import McpTool
@@ -62,7 +64,9 @@ async def run_tool(
         mcp=mcp,
     )
 
-    async def work(config: RunnableConfig) -> Any:
+    config = options.get("config") or ensure_config()
+
+    async def work() -> Any:
         result = await _invoke(tool, invoke, tool_input, {**options, "config": config})
         if not isinstance(result, ToolMessage):
             return result
@@ -72,11 +76,13 @@ async def run_tool(
         is_text = isinstance(result.content, str) and result.artifact is None
         return result.content if is_text and result == plain else result
 
-    async def run_with_answers() -> Any:
-        config = options.get("config") or ensure_config()
-        result = await with_interrupts(
-            run, config, lambda config: run.perform(call, lambda: work(config))
-        )
+    async def run_with_answers(perform: Work) -> Any:
+        def perform_with(own: RunnableConfig) -> Awaitable[Any]:
+            nonlocal config
+            config = own
+            return perform()
+
+        result = await with_interrupts(run, config, perform_with)
         try:
             run.codec.encode(result)
         except OutputNotEncodable:
@@ -85,7 +91,7 @@ async def run_tool(
 
     try:
         # `ToolNode` needs the fields of a `ValidationError`, which a replay cannot restore.
-        result = await run.record(call, run_with_answers, (GraphBubbleUp, ValidationError))
+        result = await run.run_tool(call, work, run_with_answers, (GraphBubbleUp, ValidationError))
     except Unrecordable as unrecordable:
         return unrecordable.args[0]
     except ToolFailed as error:
@@ -94,8 +100,11 @@ async def run_tool(
         return (
             str(error) if call_id is None else _message(tool, call_id, str(error), status="error")
         )
-    if call_id is None:
-        return result
+    return result if call_id is None else _as_reply(tool, call_id, result)
+
+
+def _as_reply(tool: BaseTool, call_id: str, result: Any) -> Any:
+    """Return a tool's result in the form that answers a model's call."""
     parts = result if isinstance(result, list) else [result]
     if any(isinstance(part, ToolMessage | Command) for part in parts):
         replies = [
@@ -127,10 +136,27 @@ async def _invoke(
 
 def describe_mcp(tool: object) -> McpTool | None:
     """Return the description of a tool of an MCP server, or None for another tool."""
-    if getattr(getattr(tool, "coroutine", None), "__module__", "") != "langchain.mcp.tools":
+    function = getattr(tool, "coroutine", None)
+    if function is None or getattr(function, "__module__", "") != "langchain.mcp.tools":
         return None
     about = (getattr(tool, "metadata", None) or {}).get("mcp", {}).get("tool", {})
-    return McpTool(about.get("annotations"), always_calls=True)
+    client = inspect.getclosurevars(function).nonlocals.get("client")  # No attribute has it.
+    for name, member in getattr(client, "clients", {}).items():  # The members of a `ClientGroup`.
+        if getattr(tool, "name", "").startswith(f"{name}_"):
+            client = member
+    return McpTool(
+        about.get("annotations"), client if _has_session(client) else None, always_calls=True
+    )
+
+
+def _has_session(client: Any) -> bool:
+    """Return True if calls share a session. By default, only a stdio server outlives a call."""
+    transport = getattr(client, "transport", None)
+    if transport is None:
+        return False
+    transport = getattr(transport, "transport", transport)  # That of a configuration's only server.
+    is_held = client.is_connected() and may_keep_state(client.session)
+    return bool(is_held or getattr(transport, "keep_alive", False))
 
 
 def _expose_cause(error: Exception, tool: BaseTool) -> Exception:

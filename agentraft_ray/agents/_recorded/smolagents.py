@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from smolagents import AgentText, MultiStepAgent
@@ -14,12 +14,18 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 
-def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of) -> StepFunction:
+def smolagents(
+    make: Callable[[], MultiStepAgent],
+    prompt: Prompt = prompt_of,
+    *,
+    read_only: Collection[str] = (),
+) -> StepFunction:
     """Return a `recorded` step that runs an agent, and fails if the agent reaches `max_steps`.
 
     Args:
         make: Creates the agent for each execution.
         prompt: Builds the agent's task from the step context.
+        read_only: The names of the MCP tools that change nothing. See `recorded`.
     """
 
     def run(ctx: StepContext) -> Any:
@@ -30,5 +36,7 @@ def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of) -
         return str.__str__(output.to_raw()) if isinstance(output, AgentText) else output
 
     return step_function(
-        recorded(run), "an agent of smolagents", settings=lambda: {"agent": make, "prompt": prompt}
+        recorded(run, read_only=read_only),
+        "an agent of smolagents",
+        settings=lambda: {"agent": make, "prompt": prompt},
     )

@@ -16,7 +16,7 @@ from agentraft_ray._values.output_type import annotated_part
 from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.agents._hosted_tools import read_only_names
-from agentraft_ray.agents._mcp import ending_on_mcp_outage
+from agentraft_ray.agents._mcp import checking_mcp_requests
 from agentraft_ray.agents._recorded.recorder import StepRecorder
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Step, StepContext
@@ -34,7 +34,8 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
 
     Args:
         fn: A sync or async step function.
-        read_only: The names of the hosted tools that change nothing.
+        read_only: The names of the hosted tools and MCP tools that change nothing. Any other MCP
+            tool must be annotated as read-only, or be called inside an effect or `ctx.call`.
 
     Raises:
         InvalidConfig: `fn` is not a function, or `read_only` is not a collection of names.
@@ -48,12 +49,12 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
     unknown_cost = ThrottledWarning()
 
     async def async_step(ctx: StepContext) -> Any:
-        if _is_recording():
+        if _join_recording(names):
             return await fn(ctx)
         return await _awaiting(ctx, StepRecorder(ctx, names, unknown_cost), lambda: fn(ctx))
 
     def sync_step(ctx: StepContext) -> Any:
-        if _is_recording():
+        if _join_recording(names):
             return fn(ctx)
         recorder = StepRecorder(ctx, names, unknown_cost)
         with _recording(ctx, recorder):
@@ -69,10 +70,13 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
     return cast("F", step)
 
 
-def _is_recording() -> bool:
-    """Return True if another recorded function of the same step is the caller."""
+def _join_recording(read_only: Collection[str]) -> bool:
+    """Return True if the caller is a recorded function of the same step, and add to its reads."""
     recorder = current_recorder.get()
-    return isinstance(recorder, StepRecorder) and recorder.is_responsible()
+    if not (isinstance(recorder, StepRecorder) and recorder.is_responsible()):
+        return False
+    recorder.read_only.update(read_only)
+    return True
 
 
 @contextmanager
@@ -81,7 +85,7 @@ def _recording(ctx: StepContext, recorder: StepRecorder) -> Iterator[None]:
         with (
             assigned(agent_step, ctx),
             assigned(current_recorder, recorder),
-            ending_on_mcp_outage(journal_of(ctx)),
+            checking_mcp_requests(journal_of(ctx), recorder.read_only),
         ):
             yield
     except Exception as error:
