@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import concurrent.futures
+import contextvars
 import os
 import threading
 from collections.abc import Callable, Coroutine
@@ -36,69 +36,75 @@ class Handover:
     """A watcher of the event loops on which one coordinator has background work.
 
     When such a loop stops, its work continues on the loop of `run_sync`, which never ends.
-
-    Args:
-        suspend: Suspends the coordinator's runs on the running loop.
-
-    Attributes:
-        has_work: Whether work has moved to the loop of `run_sync`.
     """
 
-    def __init__(self, suspend: Action) -> None:
-        self._suspend = suspend
-        self.has_work = False
-        self._watches: dict[asyncio.AbstractEventLoop, concurrent.futures.Future[None]] = {}
+    def __init__(self) -> None:
+        self._watched: set[asyncio.AbstractEventLoop] = set()
+        # Only the loop of `run_sync` uses these tasks.
+        self._tasks: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
 
     def watch(self, take_over: Action) -> None:
-        """Call `take_over` on the loop of `run_sync` once the running loop has stopped."""
+        """Call `take_over` on the loop of `run_sync` once the running loop has stopped.
+
+        `close` cancels that call, which must then suspend its work.
+        """
         loop = asyncio.get_running_loop()
-        if loop in self._watches or run_sync_loop().is_current:
+        if loop in self._watched or run_sync_loop().is_current:
             return
         if not _active:
             # The last handler runs first, so the runs are suspended before their store stops.
             atexit.unregister(close_all)
             atexit.register(close_all)
+        self._watched.add(loop)
         _active.add(self)
         is_main = threading.current_thread() is threading.main_thread()
-        watch = self._watches[loop] = run_sync_loop().start(self._watch(loop, take_over, is_main))
-        watch.add_done_callback(lambda _: self._forget(loop))
 
-    async def _watch(
-        self, loop: asyncio.AbstractEventLoop, take_over: Action, is_main: bool
-    ) -> None:
-        stopped_polls = 0
-        while stopped_polls < _STOPPED_POLLS:
-            await asyncio.sleep(_POLL_S)
-            stopped_polls = 0 if loop.is_running() else stopped_polls + 1
-        if is_main and not threading.main_thread().is_alive():  # The program is exiting.
-            return
-        self.has_work = True
-        await retry(take_over, retry_on=StoreError, delays_s=[_RETRY_S])
+        def start() -> None:
+            work = _take_over_when_stopped(loop, take_over, is_main=is_main)
+            task = self._tasks[loop] = asyncio.create_task(work, context=contextvars.Context())
+            task.add_done_callback(lambda _: self._forget(loop))
+            _active.add(self)
+
+        run_sync_loop().call(start)
 
     def _forget(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._watches.pop(loop, None)
-        if not self._watches and not self.has_work:
+        del self._tasks[loop]
+        self._watched.discard(loop)
+        if not self._tasks:
             _active.discard(self)
 
     async def close(self) -> None:
-        """Suspend the work that has moved, and stop watching this loop and all stopped loops."""
-        running = asyncio.get_running_loop()
-        for loop, watch in list(self._watches.items()):
-            if loop is running or not loop.is_running():
-                watch.cancel()
-        if self.has_work:
-            self.has_work = False
-            await run_sync_loop().wait(self._suspend())
-        if not self._watches:
-            _active.discard(self)
+        """Suspend the work that has moved, and stop watching the running loop."""
+        if self._watched:
+            await run_sync_loop().wait(self._cancel(asyncio.get_running_loop()))
+
+    async def _cancel(self, closing: asyncio.AbstractEventLoop) -> None:
+        tasks = [it for loop, it in self._tasks.items() if loop is closing or not loop.is_running()]
+        for task in tasks:
+            if not task.cancelling():
+                task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+
+async def _take_over_when_stopped(
+    loop: asyncio.AbstractEventLoop, take_over: Action, *, is_main: bool
+) -> None:
+    stopped_polls = 0
+    while stopped_polls < _STOPPED_POLLS:
+        await asyncio.sleep(_POLL_S)
+        stopped_polls = 0 if loop.is_running() else stopped_polls + 1
+    if is_main and not threading.main_thread().is_alive():  # The program is exiting.
+        return
+    await retry(take_over, retry_on=StoreError, delays_s=[_RETRY_S])
 
 
 def close_all() -> None:
     """Suspend the work that has moved in any coordinator, so that its effects in flight finish."""
 
     async def close() -> None:
-        closing = [asyncio.create_task(handover.close()) for handover in list(_active)]
-        await asyncio.wait(closing, timeout=SUSPEND_S)
+        if closing := [asyncio.create_task(handover.close()) for handover in list(_active)]:
+            await asyncio.wait(closing, timeout=SUSPEND_S)
 
     if _active:
         run_sync_loop().run(close())

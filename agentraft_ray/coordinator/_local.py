@@ -502,7 +502,8 @@ class LocalConnection:
         self._no_owner = ThrottledWarning()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
-        self._handover = Handover(self._close_host)
+        self._handover = Handover()
+        self._is_keeping_open = False
 
     async def run(
         self,
@@ -574,16 +575,26 @@ class LocalConnection:
 
     async def _take_over(self, stopped: _Host) -> None:
         """Continue the background work of a host whose event loop has stopped."""
-        callers = stopped.interrupted | stopped.background
-        if callers or stopped.scanner is not None:
-            await self._open()
+        if stopped.interrupted or stopped.background or stopped.scanner is not None:
+            await self._close_after(self._continue_work_of(stopped))
+
+    async def _continue_work_of(self, stopped: _Host) -> None:
+        host = await self._open()
         if stopped.background and stopped.loop.is_closed():  # Its tasks were never cancelled.
             await self._client.store.release_lease(stopped.manager.owner.id)
         if stopped.scanner is not None:
             await self.resume_all(stopped.scan_hook)
-        for run_id, caller in callers.items():
+        for run_id, caller in (stopped.interrupted | stopped.background).items():
             following = self._follow(run_id, None, None, caller.hook)
             await asyncio.create_task(following, context=caller.context)
+        # One call keeps the host open for the work of all stopped loops.
+        if not self._is_keeping_open:
+            self._is_keeping_open = True
+            try:
+                while host.background or host.scanner is not None:  # noqa: ASYNC110
+                    await asyncio.sleep(SCAN_INTERVAL_S)
+            finally:
+                self._is_keeping_open = False
 
     async def _keep_adopting(self, host: _Host) -> None:
         owner = host.manager.owner
@@ -726,7 +737,7 @@ class LocalConnection:
             return await work
         finally:
             state.blocked -= 1
-            if not state.blocked and not self._handover.has_work:
+            if not state.blocked:
                 await self._close_host()
 
     async def close(self) -> None:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.coordinator import Coordinator
 
 pytestmark = pytest.mark.slow
@@ -49,6 +52,33 @@ def test_submitted_run_continues_with_its_context(store: str, tmp_path: Path) ->
         asyncio.run(view())
         until(lambda: status(coordinator) == "succeeded")
         assert asyncio.run(coordinator.result("ticket")).output == "Dear Ada"
+
+
+def test_coordinator_is_released_when_its_runs_have_ended() -> None:
+    store = InMemoryCheckpointStore()
+    coordinator = wrap(Step("draft", draft), store=store)
+    asyncio.run(coordinator.submit(Task("Reply", id="ticket")))
+    connection = weakref.ref(coordinator.connection)
+    del coordinator
+    until(lambda: gc.collect() >= 0 and connection() is None)
+    assert status(wrap(Step("draft", draft), store=store)) == "succeeded"
+
+
+def test_views_in_many_threads_each_pay_once() -> None:
+    paid: list[str] = []
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.once("pay", paid.append, ctx.run_id)
+        return await draft(ctx)
+
+    def view(run_id: str) -> None:
+        asyncio.run(coordinator.submit(Task("Pay", id=run_id)))
+
+    run_ids = [f"invoice-{number:02}" for number in range(24)]
+    with wrap(Step("pay", pay), store="memory") as coordinator, ThreadPoolExecutor(6) as pool:
+        list(pool.map(view, run_ids))
+        until(lambda: all(asyncio.run(coordinator.result(it)).success for it in run_ids))
+    assert sorted(paid) == run_ids
 
 
 def test_resume_all_continues_after_blocking_calls() -> None:
