@@ -167,7 +167,7 @@ def check_all_end(cluster: Cluster, program: Busy) -> None:
     )
 
 
-def test_signal_drains_runs_for_another_cluster(
+def test_signal_suspends_runs_for_another_cluster(
     nodes: Any, start: Callable[[str], Busy], short_directory: Path
 ) -> None:
     interrupted, terminated = start("interrupted"), start("terminated")
@@ -185,9 +185,9 @@ def test_signal_drains_runs_for_another_cluster(
         program.wait_until_gone(60)
     with successor(short_directory) as cluster:
         assert states(cluster, interrupted.run_ids + terminated.run_ids) == {
-            ("waiting", ("drained",))
+            ("waiting", ("suspended",))
         }
-        assert cluster.resume_all() == 2 * RUNS
+        assert cluster.resume_all() == 0, "their caller has stopped them"
         for program in (interrupted, terminated):
             check_all_end(cluster, program)
             assert len(executions(program.tally)) <= RUNS * (STEPS + 1), (
