@@ -172,8 +172,8 @@ def as_ctrl_c(number: signal.Signals) -> Iterator[None]:
         signal.signal(number, previous)
 
 
-async def check_recorded_pipeline(client: Client, run_id: str) -> None:
-    """Raise FingerprintMismatch if a fork of this run could not run without --pipeline."""
+async def check_recorded_pipeline(client: Client, run_id: str) -> CompiledPipeline:
+    """Return a run's pipeline, or raise FingerprintMismatch if a fork would need --pipeline."""
     found = await pipeline_of_run(client.logs, run_id, _configured_pipelines())
     if find_refusal(await client.logs.fold(run_id), found.plan, is_requested=False):
         raise FingerprintMismatch(
@@ -181,6 +181,7 @@ async def check_recorded_pipeline(client: Client, run_id: str) -> None:
             "--pipeline package.module:attribute.",
             run_id=run_id,
         )
+    return found
 
 
 def _configured_pipelines() -> Iterator[CompiledPipeline]:

@@ -62,8 +62,8 @@ from agentraft_ray.pipeline import Task
 
 if TYPE_CHECKING:
     from agentraft_ray._engine.definitions import Definition
-    from agentraft_ray._protocol.plan import Plan
     from agentraft_ray._settings import ClusterSettings
+    from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
     from agentraft_ray.client import Client
     from agentraft_ray.coordinator import Coordinator
     from agentraft_ray.events import Event
@@ -255,14 +255,16 @@ def retry(
     definition = resolve_pipeline(pipeline, verifier, RunOptions(given))
 
     async def fork(client: Client, step: str) -> str:
-        if not pipeline:  # A copy that cannot run would stay open forever.
-            await check_recorded_pipeline(client, check_run_id(run_id))
-        plan = await _current_plan(client, definition) if pipeline else None
+        if pipeline:
+            found = await _load_and_record(client, definition)
+        else:  # A copy that cannot run would stay open forever.
+            found = await check_recorded_pipeline(client, check_run_id(run_id))
         return await client.fork(
             run_id,
             step,
             new_id=new_id,
-            plan=plan,
+            plan=found.plan if pipeline else None,
+            code=found.reached_code,
             new_keys=new_keys,
             discard=discard,
             undone=undone,
@@ -294,11 +296,11 @@ def _require_pipeline(pipeline: str, verifier: str, settings: Mapping[str, Any])
         )
 
 
-async def _current_plan(client: Client, definition: Definition) -> Plan:
-    """Return the plan of a pipeline's current code, and record its import path in the store."""
+async def _load_and_record(client: Client, definition: Definition) -> CompiledPipeline:
+    """Load a pipeline's current code, and record its import path in the store."""
     found = load_pipeline(definition.pipeline, definition.verifier, definition.settings)
     await keep(client.store, found)
-    return found.plan
+    return found
 
 
 def _execute(

@@ -150,6 +150,7 @@ class ActiveRun:
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.machine.sources = hosted.sources
+        self.machine.code = hosted.compiled.reached_code
         self.machine.host_plan = hosted.plan
         self.is_metered = bool(self.batch or limits_spending(self.machine))
         compiled = hosted.compiled

@@ -61,6 +61,7 @@ class Run:
         unreported: Returns the cost of the work in progress that is about to be abandoned. The
             host may set it, because replies after the end of a run cannot be logged.
         sources: The `StepVersion.source` of each declared step. The host sets it.
+        code: The `CompiledPipeline.reached_code`. The host sets it.
         host_plan: The plan of the pipeline that runs the checks. The host sets it.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
@@ -81,6 +82,7 @@ class Run:
         "attempts",
         "batch_limits",
         "charged_losses",
+        "code",
         "deferred",
         "host_plan",
         "in_flight",
@@ -106,6 +108,7 @@ class Run:
         self.token: OwnerToken = state.token
         self.listening = listening
         self.sources: tuple[str, ...] = ()
+        self.code: dict[str, str] = {}
         self.host_plan = state.plan
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}

@@ -622,9 +622,11 @@ def _certify_attempt(
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
-    run.persist(
-        StepCommitted(certificate, run.store_payload(attempt.payload), attempt.cost, run.now)
-    )
+    output = run.store_payload(attempt.payload)
+    code = ""
+    if run.state.holders and run.state.has_requested_effects(attempt.step):
+        code = run.code.get(run.plan.step(attempt.step).name, "")
+    run.persist(StepCommitted(certificate, output, attempt.cost, run.now, code))
     if run.state.rollbacks or run.state.rechecked:  # See `awaits_recheck` and `is_stopped`.
         for other in list(run.attempts.values()):
             if other.phase is Phase.BLAME and not run.state.of(other.step).blame:

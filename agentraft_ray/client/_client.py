@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
@@ -736,6 +736,7 @@ class Client(DecisionVerbs):
         *,
         new_id: str | None = None,
         plan: Plan | None = None,
+        code: Mapping[str, str] | None = None,
         new_keys: bool = False,
         discard: Discard = (),
         undone: Collection[str] = (),
@@ -751,6 +752,7 @@ class Client(DecisionVerbs):
             new_id: The id of the new run, which makes the call safe to repeat. Defaults to a random
                 id.
             plan: The plan of the new run's pipeline. Defaults to that of the original run.
+            code: The digests of that pipeline's steps, which `Coordinator.fork` passes.
             new_keys: Whether the new run gets its own idempotency keys.
             discard: See `Coordinator.retry`.
             undone: See `Coordinator.retry`.
@@ -790,6 +792,7 @@ class Client(DecisionVerbs):
                     by=by,
                     discard=discard,
                     changed=changed,
+                    code=code,
                     reruns={step: Rerun.ALL},
                 )
             except RunIdConflict:

@@ -576,8 +576,10 @@ async def fork_run(
         services.client, services.approvers, principal, run_id, payload.undone
     )
     new_id = payload.run_id or key_id(principal, idempotency_key, "fork", run_id) or None
+    compiled = await services.pipeline_of(run_id)
+    code = compiled.reached_code if compiled else None
     fork_id = await services.client.fork(
-        run_id, payload.step, new_id=new_id, undone=payload.undone, by=principal.name
+        run_id, payload.step, new_id=new_id, code=code, undone=payload.undone, by=principal.name
     )
     response.headers["location"] = _path(fork_id)
     return Forked(run_id=fork_id, is_driven=await services.host.resume(fork_id))

@@ -278,7 +278,8 @@ class ChildCall(StepCall):
             revision = None
             if earlier and (self._replaces or not self._is_resumed(earlier)):
                 revision = self._revision(earlier)
-            if earlier is None or self._replaces or earlier.stage == "interrupted":
+            is_new = earlier is None or self._replaces or earlier.stage == "interrupted"
+            if is_new or (earlier and not is_final and await self._had_fallback(earlier, revision)):
                 await self._account_for_earlier_effects()
             if earlier is None:
                 self._refer_to(self._own_id, self._new_info(None))
@@ -335,8 +336,25 @@ class ChildCall(StepCall):
         child = (await self.execution.read(known.position)).child
         return child is not None and child.predecessor is not None
 
+    async def _had_fallback(self, earlier: CallRecorded, revision: Revision | None) -> bool:
+        """Return True if a child runs again, after a failure that later effects may have replaced.
+
+        That failure is the child's own, or that of an effect or child run inside it.
+        """
+        has_failed = earlier.stage == "void"
+        is_revised = earlier.stage != "began" and revision is not None and revision.is_needed
+        if not (has_failed or is_revised) or not self._history.has_unrequested():
+            return False
+        if has_failed:
+            return True
+        try:
+            records = await self.execution.use_logs(lambda logs: logs.records(earlier.name))
+        except (RunNotFound, RunExpired):
+            return False
+        return any(isinstance(it, CallRecorded) and it.stage == "void" for it, _ in records)
+
     async def _account_for_earlier_effects(self) -> None:
-        """Ask a human before a child with a new task could repeat an effect."""
+        """Ask a human before a child with a new task, or another try, could repeat an effect."""
         history = self._history
         scope = self.scope
         name = f"a child run of {self._pipeline.name!r}"

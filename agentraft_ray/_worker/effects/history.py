@@ -340,6 +340,10 @@ class EffectHistory:
             if not (path and effect.path.startswith(path)) and not self.is_covered(effect)
         ]
 
+    def has_unrequested(self) -> bool:
+        """Return True if the step has an effect or child run that it has not requested again."""
+        return any(it.is_own and it.id not in self._requested for it in reversed(self._open))
+
     def is_covered(self, effect: KnownEffect) -> bool:
         """Return True if the outcome of an effect around `effect` stands for it."""
         outer = effect.outer

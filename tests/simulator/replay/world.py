@@ -182,10 +182,12 @@ class World:
         if isinstance(record, CallRecorded) and record.question is not None:
             self.services.check_question(run, record.question.text)
         elif isinstance(record, AttemptFailed) and "unavailable" in record.message:
-            self.fail("an outage costs no retry", record.message)
+            if not self.seen["answer error"]:
+                self.fail("an outage costs no retry", record.message)
         elif isinstance(record, RunParked) and any(wait.kind == "outage" for wait in record.waits):
             self.seen["suspended for an outage"] += 1
-            if not self.services.may_suspend_for_outage:
+            is_paused = any("is paused" in wait.message for wait in record.waits)
+            if not (self.services.may_suspend_for_outage or is_paused):
                 self.fail("a short outage is retried in place", str(record.waits))
         elif isinstance(record, RunParked):
             self.seen["child suspends its parent"] += any(

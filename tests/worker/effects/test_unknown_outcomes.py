@@ -16,7 +16,7 @@ import pytest
 
 from agentraft_ray import Step, StepContext
 from agentraft_ray._util.outages import KnownOutage, Outage
-from agentraft_ray.errors import CallFailed
+from agentraft_ray.errors import CallFailed, NonRetryableError
 from agentraft_ray.taxonomy import FaultKind
 from tests.worker.helpers import TASK, HttpError, Service, coordinator_for, run_with_answers
 
@@ -448,7 +448,7 @@ import asyncio
 import sys
 from pathlib import Path
 from agentraft_ray import Pipeline, RulesVerifier, Task, wrap
-from agentraft_ray.errors import CallFailed
+from agentraft_ray.errors import CallFailed, NonRetryableError
 
 ledger, (has_paid, *answers) = Path("ledger"), sys.argv[1:]
 
@@ -490,3 +490,40 @@ def test_another_process_continues_after_the_answer(tmp_path: Path, has_paid: bo
     assert run() == "waiting"
     assert run("yes" if has_paid else "no") == "paid"
     assert (tmp_path / "ledger").read_text().split() == ["88"]
+
+
+@pytest.mark.parametrize("is_caught_inside", [False, True])
+@pytest.mark.parametrize("way", ["fork", "fresh retry"])
+async def test_child_does_not_pay_again_after_its_fallback(
+    way: str, is_caught_inside: bool
+) -> None:
+    paid, is_declined = [], [True]
+
+    def pay(route: str) -> None:
+        if route == "transfer" and is_declined:
+            raise HttpError(402)
+        paid.append(route)
+
+    async def transfer(ctx: StepContext) -> bool:
+        with contextlib.suppress(*[CallFailed] * is_caught_inside):
+            await ctx.once("transfer", pay, "transfer")
+            return True
+        return False
+
+    async def settle(ctx: StepContext) -> str:
+        with contextlib.suppress(CallFailed):
+            if await ctx.run(Step("transfer", transfer)):
+                return "by transfer"
+        await ctx.once("card", pay, "card")
+        if way != "fork":
+            raise NonRetryableError("The printer is jammed.")
+        return "by card"
+
+    async with coordinator_for(settle) as coordinator:
+        await coordinator.run(TASK)
+        is_declined.clear()
+        if way == "fork":
+            result = await coordinator.resume(await coordinator.fork(TASK.id, "settle"))
+        else:
+            result = await coordinator.retry(TASK.id, fresh=True)
+    assert (result.status, paid) == ("waiting", ["card"])
