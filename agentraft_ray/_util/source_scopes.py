@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 __all__ = ["FUNCTIONS", "Binding", "Import", "SourceScope", "dotted_name"]
@@ -13,6 +13,7 @@ __all__ = ["FUNCTIONS", "Binding", "Import", "SourceScope", "dotted_name"]
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_BLOCKS = (ast.stmt, ast.ExceptHandler, ast.match_case)
 
 # The methods that build an object after its assignment, such as `graph.add_node`. Other calls,
 # such as `log.info` or `batch.run`, only use their object.
@@ -45,6 +46,7 @@ class SourceScope:
         bindings: The statements that assign or build each name, in order.
         inner: The scope of each function and comprehension of the file. All scopes share it.
         stars: The modules from which all names are imported.
+        reassigned: The names that inner functions assign.
     """
 
     def __init__(self, node: ast.AST, parent: SourceScope | None = None) -> None:
@@ -56,10 +58,13 @@ class SourceScope:
         self.inputs: set[str] = set()
         self.bindings: dict[str, list[Binding]] = defaultdict(list)
         self.stars: list[str] = []
-        self.reassigned: set[str] = set()  # The names that inner functions assign.
-        self._conditions: dict[str, list[Binding]] = defaultdict(list)
+        self.reassigned: set[str] = set()
+        self._conditions: dict[str, dict[ast.AST, None]] = defaultdict(dict)
         self.inner[node] = self
         self._read()
+        for child in _own_nodes(node, FUNCTIONS + _COMPREHENSIONS):
+            if isinstance(child, FUNCTIONS + _COMPREHENSIONS):
+                SourceScope(child, self)
 
     def find(self, name: str) -> SourceScope:
         """Return the scope to which a name in this scope refers."""
@@ -83,7 +88,7 @@ class SourceScope:
         return any(owner.depends_on_inputs(it, known | sources) for it in sources - known)
 
     def _read(self) -> None:
-        own = list(_own_nodes(self.node))
+        own = list(_own_nodes(self.node, (*FUNCTIONS, *_COMPREHENSIONS, ast.ClassDef)))
         outer = {
             name for it in own if isinstance(it, ast.Global | ast.Nonlocal) for name in it.names
         }
@@ -101,36 +106,28 @@ class SourceScope:
                     self.names.add(node.name)
         self.names = (self.names | self.inputs) - (outer if self.parent else set())
         if isinstance(self.node, ast.Module | ast.FunctionDef | ast.AsyncFunctionDef):
-            self._read_statements(self.node.body, ())
+            self._read_statements(self.node.body)
         for name, conditions in self._conditions.items():
             # A condition matters only if it chooses between several values.
             if len(self.bindings[name]) > 1:
-                self.bindings[name] += conditions
+                self.bindings[name] += [Binding(test, self) for test in conditions]
         for name in outer if self.parent else ():
             self.find(name).reassigned.add(name)
             self.find(name).bindings[name] += self.bindings.pop(name, ())
-        self._read_inner(self.node)
 
-    def _read_inner(self, node: ast.AST) -> None:
-        for child in ast.iter_child_nodes(node):
-            if isinstance(child, FUNCTIONS + _COMPREHENSIONS):
-                SourceScope(child, self)
-            else:
-                self._read_inner(child)
-
-    def _read_statements(self, statements: Iterable[ast.AST], tests: tuple[ast.AST, ...]) -> None:
-        for node in statements:
+    def _read_statements(self, body: Sequence[ast.AST]) -> None:
+        # Each `elif` is a further level, so recursion could exceed Python's limit.
+        waiting: list[tuple[ast.AST, tuple[ast.AST, ...]]] = [(it, ()) for it in reversed(body)]
+        while waiting:
+            node, tests = waiting.pop()
             for name, source in self._find_bindings(node):
                 self.bindings[name].append(Binding(source, self))
-                self._conditions[name] += [Binding(test, self) for test in tests]
-            if isinstance(node, _DEFINITIONS):
-                continue
-            inner_tests = tests
+                self._conditions[name].update(dict.fromkeys(tests))
             if isinstance(node, ast.If | ast.While) and not _is_main_guard(node.test):
-                inner_tests = (*tests, node.test)
-            blocks = (ast.stmt, ast.ExceptHandler, ast.match_case)
-            children = [it for it in ast.iter_child_nodes(node) if isinstance(it, blocks)]
-            self._read_statements(children, inner_tests)
+                tests = (*tests, node.test)
+            if not isinstance(node, _DEFINITIONS):
+                children = [it for it in ast.iter_child_nodes(node) if isinstance(it, _BLOCKS)]
+                waiting += [(child, tests) for child in reversed(children)]
 
     def _find_bindings(self, node: ast.AST) -> Iterator[tuple[str, ast.AST | Import]]:
         match node:
@@ -176,12 +173,13 @@ def dotted_name(node: ast.AST) -> tuple[str, ...]:
     return (node.id,) if isinstance(node, ast.Name) else ()
 
 
-def _own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes of a scope, without the contents of its inner scopes and classes."""
-    for child in ast.iter_child_nodes(scope):
-        yield child
-        if not isinstance(child, (*FUNCTIONS, *_COMPREHENSIONS, ast.ClassDef)):
-            yield from _own_nodes(child)
+def _own_nodes(scope: ast.AST, closed: tuple[type[ast.AST], ...]) -> Iterator[ast.AST]:
+    """Yield the nodes of a scope in order, without the contents of the `closed` ones."""
+    waiting = [*ast.iter_child_nodes(scope)][::-1]
+    while waiting:
+        yield (node := waiting.pop())
+        if not isinstance(node, closed):
+            waiting += [*ast.iter_child_nodes(node)][::-1]
 
 
 def _targets(node: ast.AST | None) -> Iterator[str]:

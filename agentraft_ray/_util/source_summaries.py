@@ -60,7 +60,7 @@ def summarize(binding: Binding, *, with_descriptions: bool) -> Summary:
     """
     assert isinstance(binding.node, ast.AST)
     reader = _Reader(binding, with_descriptions)
-    reader.summary.digest = text_digest(reader.read(binding.node, binding.scope))
+    reader.summary.digest = text_digest(reader.read_all(binding.node, binding.scope))
     return reader.summary
 
 
@@ -71,36 +71,48 @@ class _Reader:
         self._with_descriptions = with_descriptions
         self._inner: set[SourceScope] = set()
 
-    def read(self, node: object, scope: SourceScope) -> object:
-        """Return a node as plain data, and note the names that it uses."""
-        if isinstance(node, list):
-            return [self.read(item, scope) for item in node if not self._is_omitted(item)]
+    def read_all(self, root: ast.AST, scope: SourceScope) -> list[object]:
+        """Return a node as a flat list, because a long `elif` chain is too deep for recursion."""
+        parts: list[object] = []
+        waiting: list[tuple[object, SourceScope]] = [(root, scope)]
+        while waiting:
+            part, children = self._read(*waiting.pop())
+            parts.append(part)
+            waiting += reversed(children)
+        return parts
+
+    def _read(
+        self, node: object, scope: SourceScope
+    ) -> tuple[object, list[tuple[object, SourceScope]]]:
+        """Return the description of a node and its children, and note the names that it uses."""
         if not isinstance(node, ast.AST):
-            return node
+            return node, []
         if path := dotted_name(node):
             owner = scope.find(path[0])
             self.summary.words.update(path)
             self.summary.references.append(Reference(path, owner, owner in self._inner))
-            return path
+            return path, []
         if isinstance(node, ast.Constant):
-            return "constant", node.value
+            return ["constant", node.value], []
         if isinstance(node, ast.Expr) and _is_text(node.value):
-            return " ".join(str(getattr(node.value, "value", "")).split())
+            return " ".join(str(getattr(node.value, "value", "")).split()), []
         self._note(node, scope)
         inner = scope.inner.get(node, scope)
         if inner is not scope:
             self._inner.add(inner)
-        parts: list[object] = [type(node).__name__]
+        sizes: dict[str, int] = {}
+        children: list[tuple[object, SourceScope]] = []
         omitted = self._omitted_fields(node)
         for name, value in ast.iter_fields(node):
-            if name not in omitted:
+            items = value if isinstance(value, list) else [value]
+            items = [item for item in items if not self._is_omitted(item)]
+            # New versions of Python add fields, which are empty in older code.
+            if name not in omitted and value is not None and items:
+                sizes[name] = len(items)
                 # A function's defaults and decorators are evaluated outside of it.
                 is_outside = name in ("args", "decorator_list", "returns")
-                part = self.read(value, scope if is_outside else inner)
-                # New versions of Python add fields, which are empty in older code.
-                if part is not None and part != []:
-                    parts.append((name, part))
-        return parts
+                children += [(item, scope if is_outside else inner) for item in items]
+        return [type(node).__name__, sizes], children
 
     def _omitted_fields(self, node: ast.AST) -> frozenset[str]:
         omitted = _COSMETIC_FIELDS

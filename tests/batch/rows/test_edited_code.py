@@ -259,6 +259,22 @@ async def test_rows_without_a_digest_are_current_until_the_next_edit(shop: Shop)
     assert (await shop.release(HARMFUL["helper"]).run()).stale == 2
 
 
+async def test_long_chain_of_branches_is_read(shop: Shop) -> None:
+    branches = "".join(f"    elif cents == {n}:\n        return {n}\n" for n in range(300))
+    long = [
+        ("    return cents", f"    if cents < 0:\n        return 0\n{branches}    return cents")
+    ]
+    await shop.release(long).run()
+    edit = [(long[0][0], long[0][1].replace("return 299", "return 0"))]
+    assert (await shop.release(edit).run()).stale == 2
+
+
+def test_digests_are_those_that_batches_have_stored(shop: Shop) -> None:
+    """Another digest for the same code would make every stored row stale."""
+    versions = shop.release()._context.compiled.versions
+    assert [version.reached for version in versions.values()] == ["617ec68af1e...b071194bef4b"]
+
+
 def test_script_and_import_have_one_digest(shop: Shop) -> None:
     end = "from agentraft_ray import wrap\n"
     end += "print([it.reached for it in wrap(pipeline).compiled.versions.values()])"
@@ -332,6 +348,36 @@ def agent_with_tool(divisor: object) -> Callable[..., Any]:
     return pydantic_ai(framework.Agent("test", tools=[share]))
 
 
+def openai_agent_with_tool(divisor: object) -> Callable[..., Any]:
+    framework = pytest.importorskip("agents")
+    from agentraft_ray.agents import openai_agents
+
+    def share() -> str:
+        return f"1/{divisor}"
+
+    return openai_agents(framework.Agent("a", model="m", tools=[framework.function_tool(share)]))
+
+
+def strands_agent_with_tool(divisor: object) -> Callable[..., Any]:
+    framework = pytest.importorskip("strands")
+    from agentraft_ray.agents import strands
+
+    def share() -> str:
+        """Return the share."""
+        return f"1/{divisor}"
+
+    return strands(lambda: framework.Agent(tools=[framework.tool(share)]))
+
+
+def graph_with_node(divisor: object) -> Callable[..., Any]:
+    framework = pytest.importorskip("langgraph.graph")
+    from agentraft_ray.agents import langgraph
+
+    graph = framework.StateGraph(framework.MessagesState)
+    graph.add_node("share", lambda _: {"messages": [f"1/{divisor}"]})
+    return langgraph(graph.set_entry_point("share").compile())
+
+
 def digest_of(function: Any, version: str = "") -> str:
     coordinator = wrap(Pipeline([Step("divide", function, version=version)]), store="memory")
     return coordinator.compiled.versions["divide"].reached
@@ -339,7 +385,17 @@ def digest_of(function: Any, version: str = "") -> str:
 
 @pytest.mark.parametrize(
     "build",
-    [partial(partial, divide), closure, default, Divider, undeclared_child, agent_with_tool],
+    [
+        partial(partial, divide),
+        closure,
+        default,
+        Divider,
+        undeclared_child,
+        agent_with_tool,
+        openai_agent_with_tool,
+        strands_agent_with_tool,
+        graph_with_node,
+    ],
 )
 def test_bound_values_count_unless_the_step_has_a_version(build: Callable[[Any], Any]) -> None:
     assert digest_of(build(10)) == digest_of(build(10)) != digest_of(build(100))
