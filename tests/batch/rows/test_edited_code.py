@@ -272,7 +272,7 @@ async def test_long_chain_of_branches_is_read(shop: Shop) -> None:
 def test_digests_are_those_that_batches_have_stored(shop: Shop) -> None:
     """Another digest for the same code would make every stored row stale."""
     versions = shop.release()._context.compiled.versions
-    assert [version.reached for version in versions.values()] == ["617ec68af1e...b071194bef4b"]
+    assert [version.reached for version in versions.values()] == ["617ec68af1e5", "b071194bef4b"]
 
 
 def test_script_and_import_have_one_digest(shop: Shop) -> None:
