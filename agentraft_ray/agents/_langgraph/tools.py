@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import inspect
+import traceback
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config
-from langchain_core.tools import BaseTool
+from langchain_core.tools import BaseTool, ToolException
 from langchain_core.utils.pydantic import model_json_schema
 from langgraph.errors import GraphBubbleUp
 from langgraph.prebuilt import ToolRuntime
@@ -20,15 +22,17 @@ from pydantic_core import to_jsonable_python
 from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
-from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
+from agentraft_ray._worker.effects.mcp_requests import may_keep_state
+from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed, Work
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._mcp import McpTool
 from agentraft_ray.agents._recorded.prompts import text_of
 from agentraft_ray.agents._results import plain_or
-from agentraft_ray.errors import CallFailed, OutputNotEncodable
+from agentraft_ray.errors import CallFailed, EffectNotPerformed, OutputNotEncodable
 
 handled_errors: ContextVar[list[Exception]] = ContextVar("agentraft_handled_tool_errors")
-"""The exceptions that a tool's `handle_tool_error` has turned into a message."""
+"""The exceptions that a tool's `handle_tool_error` or `handle_validation_error` has received."""
 
 
 async def run_tool(
@@ -41,7 +45,13 @@ async def run_tool(
     """Return the result of `BaseTool.run` or `BaseTool.arun`, from the journal or from `invoke`."""
     call_id = options.get("tool_call_id")
     schema = _schema_of(tool)
-    arguments = to_jsonable_python(_model_arguments(tool_input, schema), fallback=str)
+    mcp = describe_mcp(tool)
+    # A server receives unknown arguments too, and may reject them.
+    is_closed = mcp is not None and schema.get("additionalProperties") is False
+    given = _model_arguments(
+        tool_input, {**schema, "additionalProperties": True} if is_closed else schema
+    )
+    arguments = to_jsonable_python(given, fallback=str)
     is_approved = call_key(tool.name, arguments) in run.approved
     call = AgentToolCall(
         tool.name,
@@ -51,28 +61,28 @@ async def run_tool(
         _view,
         is_approved=is_approved,
         is_for_model=call_id is not None,
-        is_mcp=getattr(getattr(tool, "coroutine", None), "__module__", "") == "langchain.mcp.tools",
+        mcp=mcp,
     )
 
-    async def work(config: RunnableConfig) -> Any:
-        errors: list[Exception] = []
-        with invalid_answers_escaping(), assigned(handled_errors, errors):
-            result = await maybe_await(invoke(tool_input, **{**options, "config": config}))
+    config = options.get("config") or ensure_config()
+
+    async def work() -> Any:
+        result = await _invoke(tool, invoke, tool_input, {**options, "config": config})
         if not isinstance(result, ToolMessage):
             return result
         if result.status == "error":
-            # The tool has handled the cause, but the outcome of an effect depends on it.
-            cause = errors[-1] if errors and run.journal.scope.is_effect else None
-            raise ToolFailed(text_of(result.content)) from cause
+            raise run.report_error_status(tool.name, text_of(result.content))
         plain = _message(tool, call_id, result.content, id=result.id)
         is_text = isinstance(result.content, str) and result.artifact is None
         return result.content if is_text and result == plain else result
 
-    async def run_with_answers() -> Any:
-        config = options.get("config") or ensure_config()
-        result = await with_interrupts(
-            run, config, lambda config: run.perform(call, lambda: work(config))
-        )
+    async def run_with_answers(perform: Work) -> Any:
+        def perform_with(own: RunnableConfig) -> Awaitable[Any]:
+            nonlocal config
+            config = own
+            return perform()
+
+        result = await with_interrupts(run, config, perform_with)
         try:
             run.codec.encode(result)
         except OutputNotEncodable:
@@ -81,7 +91,7 @@ async def run_tool(
 
     try:
         # `ToolNode` needs the fields of a `ValidationError`, which a replay cannot restore.
-        result = await run.record(call, run_with_answers, (GraphBubbleUp, ValidationError))
+        result = await run.run_tool(call, work, run_with_answers, (GraphBubbleUp, ValidationError))
     except Unrecordable as unrecordable:
         return unrecordable.args[0]
     except ToolFailed as error:
@@ -90,8 +100,11 @@ async def run_tool(
         return (
             str(error) if call_id is None else _message(tool, call_id, str(error), status="error")
         )
-    if call_id is None:
-        return result
+    return result if call_id is None else _as_reply(tool, call_id, result)
+
+
+def _as_reply(tool: BaseTool, call_id: str, result: Any) -> Any:
+    """Return a tool's result in the form that answers a model's call."""
     parts = result if isinstance(result, list) else [result]
     if any(isinstance(part, ToolMessage | Command) for part in parts):
         replies = [
@@ -101,6 +114,62 @@ async def run_tool(
             replies[-1].tool_call_id = call_id  # An effect's receipt answers an earlier call.
         return result
     return _message(tool, call_id, result if isinstance(result, str) else as_json(result))
+
+
+async def _invoke(
+    tool: BaseTool, invoke: Callable[..., Any], tool_input: Any, options: Mapping[str, Any]
+) -> Any:
+    """Run a tool, and raise the error that its own handler has turned into a result."""
+    errors: list[Exception] = []
+    try:
+        with invalid_answers_escaping(), assigned(handled_errors, errors):
+            result = await maybe_await(invoke(tool_input, **options))
+    except (ToolException, ValidationError) as error:
+        _expose_cause(error, tool)
+        raise
+    if errors and isinstance(result, ToolMessage) and result.status == "error":
+        raise ToolFailed(text_of(result.content)) from _expose_cause(errors[-1], tool)
+    if errors and options.get("tool_call_id") is None:  # Such a result has no status.
+        raise ToolFailed(text_of(result)) from _expose_cause(errors[-1], tool)
+    return result
+
+
+def describe_mcp(tool: object) -> McpTool | None:
+    """Return the description of a tool of an MCP server, or None for another tool."""
+    function = getattr(tool, "coroutine", None)
+    if function is None or getattr(function, "__module__", "") != "langchain.mcp.tools":
+        return None
+    about = (getattr(tool, "metadata", None) or {}).get("mcp", {}).get("tool", {})
+    client = inspect.getclosurevars(function).nonlocals.get("client")  # No attribute has it.
+    for name, member in getattr(client, "clients", {}).items():  # The members of a `ClientGroup`.
+        if getattr(tool, "name", "").startswith(f"{name}_"):
+            client = member
+    return McpTool(
+        about.get("annotations"), client if _has_session(client) else None, always_calls=True
+    )
+
+
+def _has_session(client: Any) -> bool:
+    """Return True if calls share a session. By default, only a stdio server outlives a call."""
+    transport = getattr(client, "transport", None)
+    if transport is None:
+        return False
+    transport = getattr(transport, "transport", transport)  # That of a configuration's only server.
+    is_held = client.is_connected() and may_keep_state(client.session)
+    return bool(is_held or getattr(transport, "keep_alive", False))
+
+
+def _expose_cause(error: Exception, tool: BaseTool) -> Exception:
+    """Set the cause of a tool's error, by which an outage or an effect's outcome is recognized."""
+    # The tool's function may raise a `ValidationError` too, after it has acted.
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    if any(
+        it.f_code.co_name == "_parse_input" and it.f_locals.get("self") is tool for it in frames
+    ):
+        error.__cause__ = EffectNotPerformed()
+    else:
+        error.__cause__ = error.__cause__ or error.__context__
+    return error
 
 
 def _message(tool: BaseTool, call_id: str | None, content: Any, **fields: Any) -> ToolMessage:
