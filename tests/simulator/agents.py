@@ -339,7 +339,7 @@ class Agent:
         if status is None or status.is_running:
             world.seen["effect of an earlier attempt awaited"] += status is not None
             world.after(_POLL_S, self._find, act)
-        elif status.is_over:
+        elif status.position >= 0 and self._is_performed(act, status.position):
             self._deliver(act, "reused", b"done")
         elif act.keyed or status.position < 0:
             self._begin(act, status.position)
@@ -350,6 +350,12 @@ class Agent:
                 Act("question", b"%s %d" % (act.id, status.position), b""),
                 partial(self._resolve, act, status.position),
             )
+
+    def _is_performed(self, act: Act, position: int) -> bool:
+        records = map(decode_record, self.world.store.table.read(self.run)[position : position + 1])
+        return any(
+            isinstance(it, CallRecorded) and it.id == act.id and it.is_performed for it in records
+        )
 
     def _check_is_lost(self, act: Act) -> None:
         effect = self.world.tally.effects.get((self.run, act.id))
