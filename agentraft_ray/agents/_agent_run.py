@@ -78,6 +78,7 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of an effect that a human has confirmed after its result was lost."""
 
 _FILE_TEXT = re.compile(r"""(?:^|["\[=]|[:,] )File\((?:'(?:/|\w+://)|<[\d,]+ bytes>)""")
+_MAX_SHOWN_CHARS = 250  # A run's wait keeps only the start of a longer message.
 
 Work = Callable[[], Awaitable[Any]]
 
@@ -305,11 +306,13 @@ class AgentRun:
         options = self.options
         others = sorted(found.keys() - approved)
         if undeclared := [name for name in others if options.is_undeclared(name, found[name])]:
+            effects = [*options.effects, *undeclared]
+            lines = f"    effects={effects},\n    read_only={list(options.read_only)},"
+            place = " (the log has them in full)" if len(lines) > _MAX_SHOWN_CHARS else ""
             await self._wait_for_new_code(
-                "MCP tools without annotations must be declared. Pass these lines to the adapter, "
-                "move each tool that changes nothing outside its session to read_only, and resume "
-                f"the run:\n    effects={[*options.effects, *undeclared]},\n"
-                f"    read_only={list(options.read_only)},"
+                f"MCP tools without annotations must be declared. Pass these lines{place} to the "
+                "adapter, move each tool that changes nothing outside its session to read_only, "
+                f"and resume the run:\n{lines}"
             )
 
     def has_session(self, name: str) -> bool:

@@ -293,8 +293,8 @@ def _reject_requests(session: Any) -> None:
         if running_step.get() is None:
             return await send_request(*args, **options)
         rejection = KnownOutage(
-            "the package mcp must be release 2 or newer, because older releases hide whether a "
-            "request has reached its tool. Run: pip install --upgrade mcp",
+            "the package mcp must be release 2 or newer. Older releases hide whether a request "
+            "has reached its tool. Run: pip install --upgrade mcp",
             outage=Outage(FaultKind.UNAVAILABLE, is_harmless=True),
         )
         if notify := on_mcp_failure.get():
