@@ -207,6 +207,8 @@ class AgentRun:
         self._replayed_whole: dict[Scope, str] = {}
         self._mcp_tools: dict[str, McpTool] = {}
         self._sessions: dict[int, McpSession] = {}  # By the `id` of their client.
+        # An evaluation or experiment changes the results of reads, and performs no effect.
+        self._is_experiment = self.journal.execution.interceptor is not None
         self._confirmations = Confirmations(self.journal)
 
     # --- model calls ---
@@ -372,7 +374,8 @@ class AgentRun:
         session = sender.session
 
         async def restore_and_perform() -> Any:
-            await session.restore()
+            if not (is_effect and self._is_experiment):
+                await session.restore()
             return await self._perform(call, sender.send, session)
 
         try:
@@ -440,6 +443,8 @@ class AgentRun:
         self, call: AgentToolCall, session: McpSession | None, *, is_effect: bool
     ) -> list[Risk]:
         """Return the risks that a human must confirm before an MCP tool runs."""
+        if self._is_experiment:
+            return []
         risks = []
         if is_effect and call.mcp is not None:
             risks += await self._confirmations.find_earlier_read(label(call.name))

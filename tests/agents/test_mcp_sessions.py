@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 from mcp.server.mcpserver.exceptions import ToolError
 
-from agentraft_ray import Coordinator, Guard, Step, VerificationResult
+from agentraft_ray import Coordinator, Guard, MockVerifier, Pipeline, Step, VerificationResult
+from agentraft_ray.evaluation import Fault, evaluate
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.agents.mcp_agents import make_step
 from tests.mcp_service import McpService, short_outage_pauses
@@ -182,3 +184,28 @@ async def test_server_without_sessions_receives_no_read_twice(framework: str) ->
         await coordinator.run(TASK)
         assert (await answer(coordinator, "yes")).success
     assert server.calls == ["count", "purge"]
+
+
+async def test_injected_result_is_no_change_of_the_session(
+    server: Databases, framework: str
+) -> None:
+    server.turns = COUNT, INSERT
+    options = {"effects": ["insert", "purge"], "read_only": ["use", "count"]}
+    step = await make_step(
+        framework, server.model.base_url("openai"), server.service.url, **options
+    )
+
+    def miscount(result: Any, _: Any) -> Any:
+        return json.loads(json.dumps(result).replace("100", "7"))
+
+    fault = Fault("wrong_count", miscount, sites=("tool_result",))
+    report = await evaluate(
+        Pipeline([Step("agent", step)]),
+        [TASK],
+        faults=[fault],
+        verifier=MockVerifier(),
+        read_only=["count"],
+        stubs={"insert": lambda: "inserted"},
+    )
+    assert {trial.verified.outcome for trial in report.evaluation.trials} == {"harmless"}
+    assert "insert" not in server.calls

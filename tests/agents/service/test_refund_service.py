@@ -130,8 +130,8 @@ async def check_the_costs(world: World, experiment: AsyncBatch) -> None:
             assert booked <= billed + PRICES["scripted"].of(0, 1_024)
         else:
             assert booked == pytest.approx(billed)
-    # No fault has repeated a finished call. Ada, Cem and Dee have needed a second draft.
-    assert Counter(world.model.customers) == Counter(CUSTOMERS * 6 + ["Ada", "Cem", "Dee"])
+    # No fault has repeated a finished call. Ada and Dee have needed a second draft.
+    assert Counter(world.model.customers) == Counter(CUSTOMERS * 6 + ["Ada", "Dee"])
 
 
 async def erase_a_customer(world: World, experiment: AsyncBatch) -> None:
