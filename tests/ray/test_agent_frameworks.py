@@ -57,7 +57,7 @@ async def test_worker_connects_the_mcp_server(own: Cluster, framework: str) -> N
         addresses = bank.model.base_url("openai"), bank.service.url
 
         async def agent(ctx: StepContext) -> Any:
-            step = await make_step(framework, *addresses, effects=["pay"])
+            step = await make_step(framework, *addresses, effects=["pay"], read_only=["balance"])
             return await step(ctx)
 
         pipeline = Pipeline([Step("agent", agent, max_errors=0, timeout_s=240)], framework)
