@@ -11,6 +11,10 @@ from typing import Any
 from agentraft_ray.errors import InvalidConfig
 
 
+class AmbiguousDefault(InvalidConfig):
+    """A parameter whose default has the name of a value that could replace it."""
+
+
 @dataclass(frozen=True, slots=True)
 class Parameters:
     """The parameters of a user's function that receives its arguments by name.
@@ -58,7 +62,7 @@ class Parameters:
         for name in self.constants:
             for label, names in sources.items():
                 if name in names:
-                    raise InvalidConfig(
+                    raise AmbiguousDefault(
                         f"the parameter {name!r} of {self.owner} has a default, and also names "
                         f"{label}. To keep the default, rename the parameter. To receive the "
                         f"value, remove the default, or write {name}=None."

@@ -6,7 +6,8 @@ from functools import partial
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, Step, Task, wrap
+from agentraft_ray.client import Decision
 
 
 def is_small(output: int, limit: int = 500) -> bool:
@@ -41,3 +42,19 @@ async def test_clear_names_are_accepted(
     async with wrap(Step("refund", lambda _: 4000, verifier=check, max_retries=0)) as shop:
         result = await shop.run(Task("Refund", inputs))
     assert result.error_kind == ("" if passes else "MaxRetriesExceeded")
+
+
+@pytest.mark.slow
+async def test_open_run_waits_until_the_name_is_clear() -> None:
+    store = InMemoryCheckpointStore()
+
+    def release(check: object) -> Coordinator:
+        read = Step("read", lambda _: "Read.", needs_approval=True)
+        refund = Step("refund", lambda _: 400, verifier=check)
+        return wrap(Pipeline([read, refund], "refunds"), store=store)
+
+    async with release(None) as old:
+        await old.run(Task("Refund", {"limit": 5000}, id="r"))
+        await old.client.decide(Decision("r", (await old.client.waits("r"))[0].id, "accept"))
+    async with release(is_small) as ambiguous:
+        assert (await ambiguous.resume("r")).status == "waiting"
