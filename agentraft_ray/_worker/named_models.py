@@ -43,7 +43,10 @@ def find_step_with_model(pipeline: Pipeline) -> str:
 def _names_model(value: Any) -> bool:
     kind = type(value)
     if issubclass(kind, Step):
-        has_judge = value.verifier is not None and may_call_model(as_verifier(value.verifier))
+        owner = f"step {value.name!r}: verifier"
+        has_judge = value.verifier is not None and may_call_model(
+            as_verifier(value.verifier, owner)
+        )
         return bool(value._stages) or has_judge
     if kind is FunctionType:
         is_maker = value.__name__ in _MAKER_NAMES and str(value.__module__).startswith(_MAKERS)

@@ -118,7 +118,7 @@ async def test_run_fails_when_step_is_denied_before_running() -> None:
     await setup.elsewhere.reject("r", "asked", note="too dear")
     result = await setup.here.resume("r")
     assert result.status == "failed"
-    with pytest.raises(ApprovalDenied, match="too dear"):
+    with pytest.raises(ApprovalDenied, match="not allowed to run$"):
         result.raise_for_error()
     assert setup.calls == ["first"]
 
@@ -210,7 +210,7 @@ async def test_any_coordinator_can_cancel_waiting_run() -> None:
         await setup.elsewhere.cancel("r", by="ann")
     result = await setup.here.result("r")
     assert result.status == "cancelled"
-    with pytest.raises(RunCancelled, match="ann"):
+    with pytest.raises(RunCancelled, match="cancelled by a command"):
         result.raise_for_error()
     assert setup.calls == ["first", "asked"]
 

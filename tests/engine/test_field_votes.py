@@ -96,7 +96,7 @@ async def resolved(coordinator: Any, answers: dict[str, Any]) -> Any:
         ({"x": Decimal("1.50")}, {"x": 1.5}, True),
         ({"x": "New  York "}, {"x": "NEW YORK"}, True),
         ({"x": 1, "y": None, "z": []}, {"x": 1, "y": " ", "w": {"v": ""}}, True),
-        (lines(1, 2), lines(2, 1), True),
+        (lines(1, 2), lines(2, 1), False),
         (lines(1, 1, 2), lines(1, 2, 2), False),
         ("Yes", "yes", False),
         (None, [], False),
@@ -252,7 +252,7 @@ async def test_exact_key_keeps_classes_and_order(a: Any, b: Any) -> None:
 
 
 async def test_missing_line_is_one_dispute() -> None:
-    second = [{**lines(4)[0], "price": 0}, *lines(1, 5, 3)]
+    second = [*lines(1, 5, 3), {**lines(4)[0], "price": 0}]
     coordinator = voting({"lines": lines(1, 2, 3, 4)}, {"lines": second})
     assert await disputed(coordinator) == {
         "lines[1]": (None, *lines(5)),
@@ -318,8 +318,10 @@ async def test_long_list_is_resolved_by_another_coordinator() -> None:
     right, other, store = lines(*range(5_000)), lines(*range(5_000)), InMemoryCheckpointStore()
     other[70]["price"] = -1
     random.Random(0).shuffle(other)
-    assert await disputed(voting(right, other, store=store)) == {"[70].price": (140, -1)}
-    coordinator = voting(stages=["a", "b"], store=store)
+    assert await disputed(voting(right, other, store=store, key=keys.any_order())) == {
+        "[70].price": (140, -1)
+    }
+    coordinator = voting(stages=["a", "b"], store=store, key=keys.any_order())
     assert await resolved(coordinator, {"[70].price": 140}) == right
 
 

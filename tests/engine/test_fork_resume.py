@@ -169,7 +169,9 @@ async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
     chain.block = False
     assert (await chain.coordinator().resume("r")).success
     calls = list(chain.calls)
-    assert (await chain.coordinator("abcd").run(Task("t", id="r"))).output == (
+    with pytest.raises(RunIdConflict, match="step 'd' is new"):
+        await chain.coordinator("abcd").run(Task("t", id="r"))
+    assert (await chain.coordinator().run(Task("t", id="r"))).output == (
         await chain.coordinator("x").result("r")
     ).output
     with pytest.raises(RunIdConflict, match="its goal differs"):

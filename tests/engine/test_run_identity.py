@@ -100,16 +100,17 @@ def priced(ctx: Any) -> Priced:
 
 async def test_finished_run_returns_result_after_pipeline_changes() -> None:
     store = InMemoryCheckpointStore()
-    await coordinator(store, Pipeline([Step("count", lambda ctx: 3), Step("quote", offer)])).run(
-        TASK
-    )
+    await coordinator(
+        store, Pipeline([Step("count", lambda ctx: 3), Step("quote", offer)], "offers")
+    ).run(TASK)
     longer = Pipeline(
         [
             Step("new", lambda ctx: "n"),
             Step("quote", offer),
             Step("mail", lambda ctx: "m"),
             Step("count", lambda ctx: 4),
-        ]
+        ],
+        "offers",
     )
     result = await coordinator(store, longer).run(TASK)
     assert (await coordinator(store, longer).resume("r")).output == result.output
@@ -119,7 +120,7 @@ async def test_finished_run_returns_result_after_pipeline_changes() -> None:
         Offer(10.0),
         [3, Offer(10.0)],
     )
-    changed = await coordinator(store, Pipeline([Step("quote", priced)])).run(TASK)
+    changed = await coordinator(store, Pipeline([Step("quote", priced)], "offers")).run(TASK)
     assert (changed.status, changed.output) == ("succeeded", {"price": 10.0})
     with pytest.raises(RunIdConflict, match="input 'pages' differs"):
         await coordinator(store).run(Task("Write it", {"pages": 3}, id="r"))
