@@ -74,7 +74,9 @@ async def test_answer_column_that_steps_could_see_is_rejected() -> None:
         (Reply("a", 1), '{"amount": 1, "text": "a"}', None, True),
         (Reply("a", 1), {"amount": 2, "text": "a"}, None, False),
         (Reply("a  b", 1), {"amount": 1, "text": "A B"}, None, True),
-        ([{"x": 1, "y": ""}, {"x": 2}], '[{"x": "2"}, {"x": 1}]', None, True),
+        ([{"x": 1, "y": ""}, {"x": 2}], '[{"x": "2"}, {"x": 1}]', keys.any_order(), True),
+        ([{"x": 1, "y": ""}, {"x": 2}], '[{"x": "2"}, {"x": 1}]', None, False),
+        ([{"x": 1, "y": ""}, {"x": 2}], '[{"x": 1}, {"x": "2"}]', None, True),
         (Reply("a", 1), {"amount": 1}, keys.fields(text=None), True),
         (Reply("a", 1), "a", None, None),
         (Reply("a", 1), '{"amount": 1}', keys.fields("amount"), True),
@@ -85,7 +87,8 @@ async def test_answer_column_that_steps_could_see_is_rejected() -> None:
     ],
 )
 async def test_comparison(output: Any, answer: Any, key: Any, expected: bool | None) -> None:
-    step = StepFunction(columns, OutputType.of_annotation(type(output)), True, key)
+    declared = int | None if output is None else type(output)
+    step = StepFunction(columns, OutputType.of_annotation(declared), True, key)
     assert await matches_answer(output, answer, step, Task("")) is expected
     assert await matches_answer(output, answer, step, Task(""), lambda *_: True)
 
