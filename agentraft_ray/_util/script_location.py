@@ -21,6 +21,10 @@ _FIRST_DIRECTORY = working_directory()
 
 def has_changed_directory() -> bool:
     """Return True if the program has chosen its working directory, instead of its launcher."""
+    processes = sys.modules.get("multiprocessing.process")
+    if processes and processes.parent_process() and processes.ORIGINAL_DIR:
+        # A worker starts in the directory that its parent has chosen.
+        return working_directory() != Path(processes.ORIGINAL_DIR)
     return working_directory() != _FIRST_DIRECTORY
 
 

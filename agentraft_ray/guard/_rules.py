@@ -92,6 +92,13 @@ class _Precondition:
         self._signature = Parameters.of(function, f"rule {name!r}", allows_kwargs=True)
         self.name = name
         self.parameters = [one for one in self._signature.names if one not in _TRACE_PARAMETERS]
+        defaults = inspect.signature(function).parameters
+        # A default such as False or 0 only makes an argument optional.
+        self.constants = {
+            one: defaults[one].default
+            for one in self._signature.constants
+            if one in self.parameters and defaults[one].default not in (0, (), [], {})
+        }
         self._function = function
         self._is_async = is_async(function)
         self._trace_parameters = [one for one in self._signature.names if one in _TRACE_PARAMETERS]
@@ -239,9 +246,9 @@ class Guard:
         effects: The names of the remote tools that change something, such as tools of an MCP
             server. Pass the guard to the agent's adapter as ``guard=`` to enforce their rules.
         entities: The `entity` of remote tools, by tool name. See `effect`.
-        unguarded: The tools that need no rules. This is required only while a name in `effects`
-            matches none of an agent's tools, as with a dynamic toolset. That name could be
-            misspelled, so a call of a tool in neither list fails the step.
+        unguarded: The tools that need no rules. This is required only while the name of an effect,
+            here or in an adapter, matches none of an agent's tools, as with a dynamic toolset. That
+            name could be misspelled, so a call of a tool in neither list stops the run.
         shadow: Whether to only record the verdicts. No call is then blocked or delayed.
 
     Raises:
@@ -645,3 +652,10 @@ def _check_parameters(rule: _Precondition, tool: ToolInfo) -> None:
             f"the parameters of rule {rule.name!r} must be 'trace' or parameters of {tool.name!r} "
             f"({', '.join(sorted(tool.parameters))}), got {unknown}."
         )
+    for name, value in rule.constants.items() if tool.parameters is not None else ():
+        if name not in tool.defaults or tool.defaults[name] != value:
+            raise InvalidConfig(
+                f"the parameter {name!r} of rule {rule.name!r} has a default, which the caller of "
+                f"{tool.name!r} would replace. To keep the default, move it into the rule's body. "
+                "To receive the argument, remove the default."
+            )

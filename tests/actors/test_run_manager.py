@@ -131,9 +131,8 @@ async def test_conflicting_run_id_is_rejected_after_run_ends(
     assert (await client.run(compiled, "run", "one task")).success
     with pytest.raises(RunIdConflict, match="its goal differs"):
         await client.submit(compiled, "run", "another task")
-    assert (await client.run(client.host([quick("b")]), "run", "one task")).steps[0].name == "a", (
-        "a finished run's result comes from its log, even if the pipeline has changed"
-    )
+    with pytest.raises(RunIdConflict, match="a different pipeline"):
+        await client.run(client.host([quick("b")]), "run", "one task")
 
 
 async def test_following_unknown_run_raises_run_not_found(cluster: LocalCluster) -> None:

@@ -10,7 +10,7 @@ from agentraft_ray import LLMVerifier, Pipeline, RulesVerifier, Step, StepContex
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client import TreeNode, _tree
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
-from tests.worker.effects.test_lost_replies import Bank
+from tests.worker.effects.test_unknown_outcomes import Bank
 from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
 
 

@@ -454,8 +454,10 @@ async def test_plan_lists_the_effects_of_its_rows_and_one_option_answers_for_all
         await batch.run()
         fee[0], arguments = 1, ["pay"] if command == "fork" else []
         plan = await batch.plan(command, *arguments, allow=allow)
-        assert (plan.with_effects_ids, plan.effects) == (("1", "2", "3"), {"pay": 3})
-        assert "'pay' in 3" in str(plan)
+        # A retry skips the last row, which waits for the outcome of its effect.
+        ids = ("1", "2", "3") if command == "fork" else ("1", "2")
+        assert (plan.with_effects_ids, plan.effects) == (ids, {"pay": len(ids)})
+        assert f"'pay' in {len(ids)}" in str(plan)
         status = await getattr(batch, command)(*arguments, allow=allow)
     # The option never covers an effect whose outcome is unknown.
     expected = (1, [10, 11, 20, 21, 30]) if allow else (3, [10, 20, 30])

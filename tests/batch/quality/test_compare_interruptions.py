@@ -81,7 +81,7 @@ class Payments(Desk):
         self.may_pay = asyncio.Event()
         guard = Guard()
 
-        @guard.effect
+        @guard.effect(atomic=True)
         async def transfer(number: int, text: str = "") -> str:
             if number == 0 and not self.has_failed:
                 self.has_failed = True
@@ -119,7 +119,8 @@ class Payments(Desk):
             case "lost reply of a retry" if ctx.attempt == 0:
                 return "rude"
             case "reworded effect":
-                return await self.transfer(number, "again" * ctx.attempt)
+                receipt = await self.transfer(number, "again" * ctx.attempt)
+                return receipt if ctx.attempt else "rude"
             case "rule twice":
                 with contextlib.suppress(ActionBlocked):
                     await self.transfer(number, "first")
@@ -243,7 +244,7 @@ async def test_effect_that_is_reworded_after_a_lost_reply_is_unknown(
 ) -> None:
     desk = Payments("reworded effect", "none", is_child=False)
     async with desk.build("a") as old:
-        await run_batch(desk, old, ("yes", *answers))
+        await run_batch(desk, old, ("yes", "paid", *answers))
     found = await try_identical_version(desk)
     assert (found.rows, found.differing, found.unknown) == (1, 0, 1)
 
