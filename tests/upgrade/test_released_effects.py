@@ -54,6 +54,6 @@ async def test_received_error_is_settled_before_the_fallback(
         await service.answer("caught", answer)
         result = await service.resume("caught")
     if has_happened:
-        result = await service.retry("caught")
+        result = await service.retry("caught", fresh=True)
     expected = ("by transfer", []) if has_happened else ("by card", [("caught", "card")])
     assert (result.output, support.requests) == expected
