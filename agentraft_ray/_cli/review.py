@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -220,6 +221,8 @@ async def list_items(
         wait = entry.wait
         row = f"  row {entry.row_id}" if entry.row_id else ""
         about = abbreviate(entry.finding or wait.question or entry.goal, 100)
+        if wait.culprit:
+            about = f"{abbreviate(_describe_call(wait), 100)}  {wait.culprit}"
         if order == "score" and entry.score is not None:
             row += f"  score {entry.score:.2f}"
         printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
@@ -271,6 +274,14 @@ async def show(client: Client, printer: Printer, item: str, step: str | None) ->
     """  # noqa: D301
     found = await client.reviews.item(*parse_item_id(await _item_named(client, item, step, None)))
     (printer.document if printer.as_json else _print_item)(found)
+    if found.wait.culprit and not printer.as_json:
+        waits = await client.reviews.with_same_cause(found.wait.run_id, found.wait.id)
+        _section("answer --all covers", "\n".join(map(_describe_call, waits)))
+
+
+def _describe_call(wait: WaitView) -> str:
+    """Return the call in a question whether an effect has happened, which is its second line."""
+    return wait.question.split("\n")[1].removeprefix("Call: ")
 
 
 @review.command()
@@ -503,8 +514,12 @@ async def _answer_all(
     client: Client, printer: Printer, *, item: str, value: str, step: str | None, by: str, note: str
 ) -> list[str]:
     named = await _item_named(client, item, step, "answer")
+    waits = await client.reviews.with_same_cause(*parse_item_id(named))
+    printer.note("\n".join(map(_describe_call, waits)))
+    if sys.stdin.isatty():
+        click.confirm(f"Is {value!r} true for each of these calls?", abort=True, err=True)
     answered = []
-    for wait in await client.reviews.with_same_cause(*parse_item_id(named)):
+    for wait in waits:
         decision = Decision(wait.run_id, wait.id, "answer", value, by=by, note=note, is_bulk=True)
         with contextlib.suppress(WaitEnded):  # Another reviewer was faster.
             await client.decide(decision)
@@ -618,7 +633,7 @@ def _print_item(item: ReviewItem) -> None:
     else:
         _section("error" if wait.about == "failure" else "question", wait.question)
         _section("options", "" if wait.meanings else "\n".join(wait.options))
-        _section("cause (answer --all covers every question with it)", wait.culprit)
+        _section("cause", wait.culprit)
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
     names = ", ".join(step.name for step in item.earlier_steps)
     _section("earlier steps (reject --blame STEP --note TEXT)", names)

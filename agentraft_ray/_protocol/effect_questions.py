@@ -76,7 +76,7 @@ def meanings(options: Sequence[str], count: int) -> dict[str, str]:
         known = {
             "yes": "It has happened. Do not do it again, and go on.",
             "no": "It has not happened. Try it again.",
-            "error": "It has not happened. Do not try it again, and go on as after a refusal.",
+            "error": "It has not happened. Treat it as failed, until someone retries the run.",
         }
     elif "yes" in options:
         known = {

@@ -267,8 +267,8 @@ class ReviewInbox:
         own = wait_view(run.state, run.wait(wait_id))
         if not own.culprit:
             raise InvalidConfig(
-                "the item must ask whether an effect has happened, got one with the cause "
-                f"{own.cause!r}. Decide it singly."
+                "Only the questions whether an effect has happened can be answered together. "
+                "Decide this item singly, or export the items to a spreadsheet."
             )
         batch = batch_of(run_id)
         wanted = ReviewFilter([own.cause], batch, [run.state.plan.spec.name])

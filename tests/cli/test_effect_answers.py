@@ -106,6 +106,8 @@ def test_one_command_answers_all_questions_of_a_cause(agentraft: Command, projec
     (project / "outage").unlink()
     listed = agentraft("review", "list", "--batch", "outage").out
     [item] = re.findall(r"^(\S+) .* row a ", listed, re.MULTILINE)
+    assert "unreliable_transfer: ConnectionResetError" in listed
+    assert re.search(r"covers.*invoice: a.*invoice: b", agentraft("review", item).out, re.DOTALL)
     assert "Answered 2 questions" in agentraft("review", "answer", item, "no", "--all").out
     agentraft("batch", "run", "paying:unreliable", "three.csv", *options, code=3)
     assert sorted((project / "bank-5").read_text().split()) == ["a", "b"]

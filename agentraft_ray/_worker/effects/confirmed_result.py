@@ -6,6 +6,7 @@ import contextlib
 import json
 from typing import Any, TypeVar
 
+from agentraft_ray._protocol.effect_questions import OUTCOMES
 from agentraft_ray._protocol.records import Question
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.output_type import OutputType
@@ -46,6 +47,8 @@ async def ask_for_result(call: StepCall, question_id: bytes) -> bytes:
     def encode_answer(answer: str) -> bytes:
         if not answer.strip():
             raise ValueError("the result must not be empty")
+        if answer.strip() in OUTCOMES and (not is_typed or annotation is str):
+            raise ValueError("this answers the previous question; enter the service's reply")
         try:
             if not is_typed:
                 return declared.encode(_json_or_text(answer))

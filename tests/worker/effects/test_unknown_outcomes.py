@@ -527,3 +527,14 @@ async def test_child_does_not_pay_again_after_its_fallback(
         else:
             result = await coordinator.retry(TASK.id, fresh=True)
     assert (result.status, paid) == ("waiting", ["card"])
+
+
+async def test_second_yes_is_not_taken_for_the_result() -> None:
+    def transfer() -> str:
+        raise HttpError(500)
+
+    def settle(ctx: StepContext) -> str:
+        return ctx.once("transfer", transfer)
+
+    result = await run_with_answers(coordinator_for(settle), "yes", "yes", "R-7")
+    assert result.output == "R-7"
