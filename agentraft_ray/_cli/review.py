@@ -54,6 +54,7 @@ from agentraft_ray.client import (
     ReviewFilter,
     ReviewItem,
     ShownValue,
+    WaitView,
 )
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_pending
