@@ -13,6 +13,7 @@ While an append is in flight, keep feeding events but do not call `take_ready`.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from functools import partial
 
@@ -45,6 +46,7 @@ __all__ = ["Encrypt", "RunMachine"]
 
 # The size of a group commit. Once an append exceeds it, further events go into the next append.
 _MAX_APPEND_BYTES = 4 * 1024 * 1024
+_LAST_CHANCE_DELAY_S = 10.0
 
 
 class RunMachine(Run):
@@ -69,6 +71,7 @@ class RunMachine(Run):
         "_is_drained",
         "_is_started",
         "_listed",
+        "_starts_at",
         "is_unattended",
     )
 
@@ -81,6 +84,7 @@ class RunMachine(Run):
         self._head = state.head
         self._full: tuple[Ready, ...] = ()  # full appends that precede the one being built
         self._is_started = False
+        self._starts_at: float | None = None
         self._is_drained = False
         self.is_unattended = False
         self._has_gates = any(spec.approve_before for spec in self.plan.spec.block)
@@ -92,7 +96,8 @@ class RunMachine(Run):
     def start(self, now: float) -> None:
         """Start or resume the run.
 
-        If the run has changed owners too often without progress, it waits for a human instead.
+        If the run has changed owners too often without progress, it waits for a human instead. Its
+        last chance is delayed, because another run or a rollout may be the cause of the crashes.
         """
         self.now = now
         state = self.state
@@ -107,6 +112,10 @@ class RunMachine(Run):
                     now,
                 )
             )
+        elif state.is_before_last_chance:
+            # The runs of one process start at different times, so one cannot take all others down.
+            share = zlib.crc32(state.run_id.encode()) / 2**32
+            self._starts_at = now + _LAST_CHANCE_DELAY_S * (1 + share)
         else:
             self._is_started = True
             self._open_attempts()
@@ -284,7 +293,7 @@ class RunMachine(Run):
     @property
     def wake_at(self) -> float | None:
         """The time at which the next `Tick` is due, or None if the run only waits for events."""
-        earliest = None
+        earliest = None if self._is_drained or self.state.finished else self._starts_at
         for attempt in self.attempts.values():
             if attempt.due is not None and (earliest is None or attempt.due < earliest):
                 earliest = attempt.due
@@ -367,6 +376,10 @@ class RunMachine(Run):
             dispatch.open_attempt(self, min(state.ready - attempts.keys()))
 
     def _enforce_deadlines(self) -> None:
+        if self._starts_at is not None and self._starts_at <= self.now:
+            self._starts_at = None
+            self._is_started = True
+            self.persist(RunResumed(self.now))
         self.running_effects = {
             name: effect
             for name, effect in self.running_effects.items()
@@ -411,6 +424,8 @@ class RunMachine(Run):
             self._commands.append(ReleasePermit(permit, "released"))
 
     def _shift_deadlines(self, now: float) -> None:
+        if self._starts_at is not None:
+            self._starts_at -= self.now - now
         for attempt in self.attempts.values():
             if attempt.due is not None:
                 attempt.due -= self.now - now

@@ -30,6 +30,7 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._protocol import machine
 from agentraft_ray._protocol.plan import plan_of
 from agentraft_ray._protocol.records import RolledBack, decode_record
 from agentraft_ray._protocol.state import RunState, fold
@@ -314,6 +315,28 @@ async def test_duplicate_submit_creates_one_run() -> None:
     assert chain.calls == ["a", "b", "c"]
 
 
+async def test_crashes_of_other_runs_do_not_poison_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    chain = Chain()
+    for _ in range(Limits()._max_claims - 1):
+        await chain.crashed("bc")
+    for _ in range(5):  # These owners die before they have started the step.
+        coordinator, length = chain.coordinator("bc"), len(await chain.store.read("r"))
+        work = asyncio.create_task(coordinator.resume("r"))
+        while len(await chain.store.read("r")) == length:
+            await asyncio.sleep(0.001)
+        await chain.crash(coordinator, work)
+    assert chain.calls == ["b"] * (Limits()._max_claims - 1)
+    chain.block = False
+    monkeypatch.setattr(machine, "_LAST_CHANCE_DELAY_S", 0.01)
+    assert (await chain.coordinator("bc").resume("r")).success
+
+
+@pytest.fixture
+def short_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "_LAST_CHANCE_DELAY_S", 0.01)
+
+
+@pytest.mark.usefixtures("short_delay")
 async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
     chain = Chain()
     for _ in range(Limits()._max_claims):
@@ -329,6 +352,7 @@ async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_delay")
 async def test_crashes_while_a_call_waits_for_a_service_do_not_poison_the_run(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -660,7 +660,7 @@ def repeats_are_bounded(log: LogModel, new: Execution, tally: Tally) -> Iterator
         yield f"step {new.step}: sample {new.sample} by {new.voter!r} is not in its stage"
     if new.sample in log.samples.get((new.step, new.attempt), ()):
         yield f"step {new.step}: sample {new.sample} runs again after it was recorded"
-    if log.claims > policies.max_claims:
+    if log.claims + (not log.has_resumed) > policies.max_claims:
         yield f"the run continues after {log.claims} claims without progress"
 
 

@@ -121,6 +121,7 @@ class LogModel:
         self.tokens: list[OwnerToken] = []
         self.commits: dict[int, Commit] = {}
         self.claims = 0  # consecutive claims without progress
+        self.has_resumed = False
         self.lineage: Counter[int] = Counter()
         self.closed: dict[int, list[int]] = {}  # step -> numbers of its attempts that ended
         self.rejections: Counter[tuple[int, int]] = Counter()  # (step, lineage)
@@ -279,9 +280,11 @@ class LogModel:
             self.parked, self.parked_at = (Wait("drained"),), self.finished.at
             return
         if isinstance(record, OwnerClaimed):
-            self.claims = 1 if self.parked is not None else self.claims + 1
+            is_spared = self.claims == self.plan.policies.max_claims and not self.has_resumed
+            self.claims = 1 if self.parked is not None else self.claims + (not is_spared)
         elif not isinstance(record, RunParked | RunResumed):
             self.claims = 0
+        self.has_resumed = isinstance(record, RunResumed)
         if self.parked is not None:
             self.parked_s += max(0.0, record.at - self.parked_at)
             self.parked = None
