@@ -12,7 +12,17 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, TieredVerifier, Vote, wrap
+from agentraft_ray import (
+    Coordinator,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    TieredVerifier,
+    Vote,
+    keys,
+    wrap,
+)
 from benchmarks.consensus import labels
 
 RECORD_SETS = ("documents", "lists", "rows", "pages", "papers", "topics", "technology")
@@ -81,7 +91,7 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
         totals.usd += sample.usd
         return sample.output  # type: ignore[no-any-return]
 
-    vote = Vote(["0", "2" if name == "documents" else "1"])
+    vote = Vote(["0", "2" if name == "documents" else "1"], key=keys.any_order())
     async with _wrap(Step(_STEP, read, vote=vote)) as coordinator:
         for number, task in enumerate(tasks):
             result = await coordinator.run(Task("Extract the record", id=str(number)))
@@ -143,7 +153,8 @@ async def scaling(size: int, differing: float) -> Scaling:
     async def read(ctx: StepContext) -> list[dict[str, Any]]:
         return first if ctx.voter == "a" else second
 
-    async with _wrap(Step(_STEP, read, vote=Vote(["a", "b"]))) as coordinator:
+    vote = Vote(["a", "b"], key=keys.any_order())
+    async with _wrap(Step(_STEP, read, vote=vote)) as coordinator:
         start, stall_s = time.process_time(), 0.0
         running = asyncio.create_task(coordinator.run(Task("Extract the list", id="list")))
         while not running.done():

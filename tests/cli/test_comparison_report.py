@@ -50,8 +50,8 @@ async def test_notes_say_what_would_settle_a_loss(
     assert ("--label" in missing, "not excluded while 2 drawn rows" in missing) == (True, True)
 
     assert notes(tied, 50).endswith("A loss of 50 points is excluded.\n")
-    reused = notes(replace(tied, reused_tools=("limit",)), 50)
-    assert reused.endswith("is excluded, unless you have edited these tools or rules: limit.\n")
+    untried = notes(replace(tied, untried_effects=("refund",)), 50)
+    assert untried.endswith("not excluded, because edited effects were not tried: refund.\n")
     assert "Confirm it on new rows" in notes(replace(tied, optimism="of its labels"), 50)
 
 

@@ -27,10 +27,10 @@ def test_release_continues_a_waiting_run(
     agentraft: Callable[..., CommandResult], project: Path
 ) -> None:
     (project / "parcels.py").write_text(PARCELS)
-    agentraft("run", "parcels:pipeline", "--goal", "drone", "--id", "parcel-1", code=1)
+    agentraft("run", "parcels:pipeline", "--goal", "drone", "--id", "parcel-1", code=3)
     waiting = agentraft("run", "parcels:pipeline", "--goal", "post", "--id", "parcel-2", code=3)
     assert "agentraft review parcel-2 release" in waiting.err
     assert "send in run parcel-1" in agentraft("show", "parcel-2").out
-    assert "not waiting" in agentraft("review", "parcel-1", "release", code=None).err
+    assert agentraft("review", "parcel-1", "release", code=None).code
     agentraft("review", "parcel-2", "release")
     assert "sent by post" in agentraft("resume", "parcel-2").out

@@ -12,6 +12,7 @@ SOURCE = """
 import asyncio
 from pathlib import Path
 from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray.errors import EffectNotPerformed
 from more import asking, gated
 
 def count(name):
@@ -25,7 +26,7 @@ def divide(ctx):
 
 def flaky() -> None:
     if count("stages-tries") == 1:
-        raise ConnectionRefusedError
+        raise EffectNotPerformed("declined")
     raise TimeoutError
 
 async def all_stages(ctx):

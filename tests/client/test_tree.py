@@ -152,7 +152,7 @@ async def test_step_of_a_later_release_is_in_the_tree() -> None:
         ("yes", False, ("succeeded", "Confirmed by a human: 88")),
         ("no", False, ("succeeded", "88")),
         ("yes", True, ("succeeded", "Confirmed by a human: 88")),
-        ("no", True, ("failed", "88")),
+        ("no", True, ("succeeded", "88")),
     ],
 )
 async def test_effect_with_a_lost_reply_shows_the_humans_answer(
@@ -161,7 +161,7 @@ async def test_effect_with_a_lost_reply_shows_the_humans_answer(
     settle = Bank().step()
 
     async def order(ctx: StepContext) -> Any:
-        return await ctx.once("order", lambda: settle(ctx))
+        return await ctx.once("order", lambda: settle(ctx), atomic=True)
 
     async with coordinator_for(order if is_nested else settle) as coordinator:
         await coordinator.run(TASK)

@@ -118,9 +118,14 @@ async def test_committed_receiver_of_an_undone_effect_runs_again(route: str, com
 async def test_fork_of_an_older_run_does_not_ship_an_undone_receipt(route: str) -> None:
     bank, store = Bank(), InMemoryCheckpointStore()
     end = Step("end", lambda ctx: ctx.outputs["pay"])
-    async with coordinator_for(bank.step(route, 1000), end, store=store) as coordinator:
+    amounts = [1000]
+
+    async def pay(ctx: StepContext) -> str:
+        return await bank.pay(ctx, route, amounts[0])
+
+    async with coordinator_for(pay, end, store=store) as coordinator:
         await coordinator.run(TASK)
-    async with coordinator_for(bank.step(route, 100), end, store=store) as coordinator:
+        amounts[0] = 100
         await coordinator.resume(fork := await coordinator.fork("r", "pay"))
         bank.payments.clear()
         await answer(coordinator, "undone", run_id=fork)

@@ -16,6 +16,7 @@ from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.effects import effect_call
 from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.catalog import EffectCatalog
 from agentraft_ray._worker.effects.child_call import ChildCall
@@ -23,6 +24,7 @@ from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.identity import EffectIds
+from agentraft_ray._worker.effects.outcomes import Failure
 from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
@@ -31,6 +33,7 @@ from agentraft_ray.batch._exporting.export import Exporter
 from agentraft_ray.batch._planning import planner
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows import generations
+from agentraft_ray.batch._rows import versions as row_versions
 from agentraft_ray.batch._running import command_executor
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles
@@ -143,26 +146,22 @@ def holds_copies(_: Any) -> Any:
     return lambda self, record: self.holders.setdefault(record.id, record.step)
 
 
-def assumes_no_effect(_: Any) -> Any:
-    return lambda self, record, position: self._lease.end("resolve")
-
-
 CRASH_BEFORE_THE_START = start(paying(20), event="crash", point="after the rules")
 
 BUGS = {
     "writes_unobserved": Mutant(
-        "twice",
+        "ledger",
         planted((WriteRequests, "may_have_succeeded", lambda _: False)),
-        start(paying(20), "429 after"),
+        start(paying(20), "400 after"),
     ),
     "error_means_not_performed": Mutant(
         "twice",
-        planted((EffectCall, "_is_not_performed", always(True))),
+        planted((EffectCall, "_classify", always(Failure("not performed")))),
         start(paying(20), "bug after"),
     ),
     "lost_effect_restarted": Mutant(
         "twice",
-        planted((EffectCall, "_has_happened", assumes_no_effect)),
+        planted((effect_call, "ask_for_outcome", returns_later("absent"))),
         start(paying(20), event="crash"),
     ),
     "fork_without_ledger": Mutant(
@@ -221,7 +220,7 @@ BUGS = {
     "verdict_outlives_a_wait": Mutant(
         "verdict",
         planted((RuleCheck, "check", keeps_verdicts)),
-        start(paying(20), "429 before"),
+        start(paying(20, route="plain/ctx.once with key"), "429 before"),
     ),
     "no_entity_lease": Mutant("rules", planted((Guard, "lease_keys", always(((), False)))), race),
     "earlier_calls_unmatched": Mutant(
@@ -245,13 +244,13 @@ BUGS = {
         start(paying(20), "timeout before"),
     ),
     "unknown_listed_as_failed": Mutant(
-        "twice",  # The listed status decides whether a human is asked.
+        "ledger",
         planted((traces, "_action", lists_unknown_as("failed"))),
         start(paying(20), "timeout after"),
     ),
     "refusal_listed_as_unknown": Mutant(
         "ledger",
-        planted((EffectCall, "_is_not_performed", always(False))),
+        planted((EffectCall, "_classify", always(Failure("unknown")))),
         start(paying(20), "402 before"),
     ),
     "declined_execution_omitted": Mutant(
@@ -345,11 +344,14 @@ BUGS |= {
     "outdated_result_unmarked": in_batch(
         "label", (Entry, "is_outdated", lambda _: False), PAID, CORRECT
     ),
-    "prompt_edit_unnoticed": in_batch(
+    "prompt_edit_unnoticed": Mutant(
         "label",
-        (versions._Survey, "describe", always(None)),
-        PAID,
-        call("edit_code", "prompt"),
+        planted(
+            (versions._Survey, "describe", always(None)),
+            (row_versions, "_list_code", always({})),
+        ),
+        chain(PAID, call("edit_code", "prompt")),
+        "batches",
     ),
     "changed_step_kept": in_batch(
         "label",

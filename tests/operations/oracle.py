@@ -166,6 +166,11 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
         case "unknown effect":
             # A key resolves the doubt, unless a rule has come to forbid the repeat.
             is_resolvable = code.is_keyed and not _is_forbidden(run, named[0], bank)
+            # After an error that is no outage, the key gets only one try.
+            faults = [fault for refund, fault in ticket.executions if refund == named[0]]
+            is_resolvable &= not any(
+                fault.startswith(("bug", "400", "402", "declined")) for fault in faults[1:]
+            )
             # The outcome is also resolved before any other question about the effect.
             is_passed = _follows_unknown(run) or _may_skip(run, named[0], bank, before)
             is_passed |= code.steps == "moved"

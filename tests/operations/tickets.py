@@ -156,5 +156,7 @@ class Ticket:
         fault = self.faults.pop(0) if self.faults else "none"
         self.latest = refund
         self.executions.append((refund, fault))
-        self.in_doubt[refund] += FAULTS[fault].is_ambiguous
+        # A failed repetition leaves the doubt, and no tool is declared atomic.
+        is_outage = fault in ("429 before", "no connection before")
+        self.in_doubt[refund] += FAULTS[fault].is_ambiguous or (is_outage and not is_keyed)
         return fault

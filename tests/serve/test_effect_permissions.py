@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -26,7 +27,13 @@ def transfer(amount: int) -> str:
 
 
 async def pay(ctx: StepContext) -> str:
-    return await ctx.once("refund", transfer, ctx.task.inputs["amount"])
+    paying = asyncio.ensure_future(ctx.once("refund", transfer, ctx.task.inputs["amount"]))
+    if ctx.task.inputs["amount"] != 13:
+        return await paying
+    while not PAID:
+        await asyncio.sleep(0.001)
+    paying.cancel()
+    raise NonRetryableError("The run fails around its unknown outcome.")
 
 
 async def settle(ctx: StepContext) -> str:

@@ -120,7 +120,9 @@ class Payments(Desk):
                 return "rude"
             case "reworded effect":
                 receipt = await self.transfer(number, "again" * ctx.attempt)
-                return receipt if ctx.attempt else "rude"
+                if not ctx.attempt:
+                    raise ValueError
+                return receipt
             case "rule twice":
                 with contextlib.suppress(ActionBlocked):
                     await self.transfer(number, "first")
@@ -239,7 +241,7 @@ async def test_identical_versions_never_differ(
 
 
 @pytest.mark.parametrize("answers", [("continue",), ("fail",), ()], ids=str)
-async def test_effect_that_is_reworded_after_a_lost_reply_is_unknown(
+async def test_effect_that_is_reworded_after_an_error_is_unknown(
     answers: tuple[str, ...],
 ) -> None:
     desk = Payments("reworded effect", "none", is_child=False)

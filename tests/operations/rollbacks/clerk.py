@@ -42,7 +42,7 @@ class Clerk:
         items = _ITEM.findall(wait.question)
         require(items, "finish", f"the bank's records cannot answer {wait.question!r}")
         receipts = [it.receipt for it in self._account.payments if it.item == items[0]]
-        if wait.options == ("yes", "no"):
+        if wait.options == ("yes", "no", "error"):
             return _answer(wait, "yes" if receipts else "no")
         require(receipts and not wait.options, "finish", f"no answer to {wait.question!r} is true")
         return _answer(wait, receipts[-1])

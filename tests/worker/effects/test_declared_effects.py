@@ -417,7 +417,7 @@ def test_waiting_effects_leave_a_thread_for_an_async_rule(library: str, route: s
 
 
 @pytest.mark.parametrize("shape", ["call", "helper", "effect"])
-async def test_function_that_may_act_before_a_block_is_unknown(shape: str) -> None:
+async def test_function_that_may_act_before_a_block_does_not_run_again(shape: str) -> None:
     bank, amounts = Bank(), [500]
 
     def helper(amount: int) -> Any:
@@ -432,9 +432,11 @@ async def test_function_that_may_act_before_a_block_is_unknown(shape: str) -> No
     }
 
     async def step(ctx: StepContext) -> str:
-        with pytest.raises(ActionBlocked):
-            await ctx.once("a", functions[shape])
+        for _ in range(2):
+            with pytest.raises(ActionBlocked):
+                await ctx.once("a", lambda: calls.append(shape) or functions[shape]())
         return "done"
 
+    calls = list[str]()
     result = await run_with_answers(coordinator_for(step))
-    assert {effect.status for effect in result.effects} == {"unknown"}
+    assert (result.success, calls) == (True, [shape])
