@@ -117,6 +117,15 @@ _CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "children_lost_with_their_owner": _children,
 }
 
+# The period and the remainder of the replay seeds whose theme suits a bug.
+_THEMES = {
+    "unknown_outcome_is_committed": (20, 17),
+    "refused_effect_runs_again": (20, 17),
+    "expired_key_is_used": (20, 17),
+    "guards_run_in_parallel": (10, 5),
+    "agent_not_told_about_earlier_effects": (7, 1),
+}
+
 
 @cache
 def _faults() -> list[Faults]:
@@ -129,6 +138,9 @@ def _candidates(kind: str, bug: str) -> Iterator[int]:
         yield stored[bug]
     if kind == "cluster" and bug in _CHANCES:
         yield from sorted(_SEEDS, key=lambda seed: -_CHANCES[bug](seed, _faults()[seed]))
+    elif kind == "replay" and bug in _THEMES:
+        period, remainder = _THEMES[bug]
+        yield from _SEEDS[remainder::period]
     else:
         yield from _SEEDS
 

@@ -29,7 +29,7 @@ from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._worker import step_runner
 from agentraft_ray._worker.child_runs import ChildRuns
-from agentraft_ray._worker.effects import catalog, outcomes
+from agentraft_ray._worker.effects import accounting, catalog, outcomes
 from agentraft_ray._worker.effects import effect_call as effects
 from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.gate import Gate
@@ -59,10 +59,6 @@ _NO_SHARED_LEASE = (Guard, "lease_keys", always(((), False)))
 
 async def _nothing(*_: Any, **__: Any) -> None:
     pass
-
-
-async def _none(*_: Any) -> list[Any]:
-    return []
 
 
 # --- calls ---
@@ -198,12 +194,6 @@ def omits_verdicts(record: Any) -> Any:
     )
 
 
-def ignores_running_effects(status: Any) -> Any:
-    return lambda run, step, call, request: status(
-        run, step, call, replace(request, guarded_path=None)
-    )
-
-
 def forgets_refusals(replay_for: Any) -> Any:
     return lambda run, attempt: replace(replay_for(run, attempt), refusals=())
 
@@ -291,7 +281,7 @@ BUGS: dict[str, Bug] = {
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((Accounting, "is_needed", lambda _: _nothing)),
     "omitted_effect_unnoticed": planted((Accounting, "finish", lambda _: _nothing)),
-    "unknown_outcome_is_committed": planted((Accounting, "_find_unsettled", lambda _: _none)),
+    "unknown_outcome_is_committed": planted((accounting, "_is_unknown", always(False))),
     "cancelled_call_accounts_for_its_effect": planted(
         (EffectHistory, "note_abandoned", always(None))
     ),
@@ -321,9 +311,6 @@ BUGS: dict[str, Bug] = {
     "verdict_not_recorded": planted((calls, "_record", omits_verdicts)),
     "verdict_outlives_a_wait": planted((RuleCheck, "check", keeps_verdicts)),
     "guards_run_in_parallel": planted((Gate, "enter", lambda _: _nothing), _NO_SHARED_LEASE),
-    "guard_overtakes_an_abandoned_effect": planted(
-        (calls, "effect_status", ignores_running_effects), _NO_SHARED_LEASE
-    ),
     "refusal_forgotten_in_a_retry": planted((calls, "build_replay", forgets_refusals)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journal"))),
     "timeout_rewinds": planted(

@@ -10,6 +10,7 @@ from typing import NamedTuple
 __all__ = [
     "CHANGE_THEME",
     "GUARD_THEME",
+    "OUTCOME_THEME",
     "THEMES",
     "Block",
     "Faults",
@@ -104,6 +105,12 @@ GUARD_THEME = Theme(
 
 # A retry takes another branch, so it starts a new effect without requesting an earlier one.
 CHANGE_THEME = Theme(("effect", "branch"), ("rejection",), favored=("effect", "branch"))
+
+OUTCOME_THEME = Theme(
+    ("effect", "timeout", "race"),
+    ("ambiguous_failure", "error", "crash", "downtime"),
+    favored=("effect",),
+)
 
 
 def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:

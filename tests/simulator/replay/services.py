@@ -200,7 +200,9 @@ class Services:
         if not is_declined and not (is_ambiguous and world.rng.random() < 0.5):
             effect.has_happened = True
             step.history.performed(name)
-        effect.is_certain = not is_ambiguous
+        # A refused repetition says nothing about the execution before it.
+        is_repeat = effect.key is not None and (name in step.history.unknown or world.seen["crash"])
+        effect.is_certain = not (is_ambiguous or (is_declined and is_repeat))
         await self._take_time(step)
         if is_ambiguous:
             kind = world.rng.choice([it for it in _AMBIGUOUS if not (may_repeat and "SQL" in it)])

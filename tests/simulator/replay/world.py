@@ -47,7 +47,14 @@ from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.replay.guards import Verdicts
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
-from tests.simulator.replay.programs import CHANGE_THEME, GUARD_THEME, THEMES, Faults, draw_program
+from tests.simulator.replay.programs import (
+    CHANGE_THEME,
+    GUARD_THEME,
+    OUTCOME_THEME,
+    THEMES,
+    Faults,
+    draw_program,
+)
 from tests.simulator.replay.services import (
     DOWNTIME_S,
     KEY_LIFETIME_S,
@@ -84,6 +91,8 @@ class World:
             theme = GUARD_THEME
         elif seed % 20 == 7:
             theme = CHANGE_THEME
+        elif seed % 20 == 17:
+            theme = OUTCOME_THEME
         self.program = draw_program(rng, theme)
         self.child_program = draw_program(rng, theme, is_child=True)
         self.reads_hint = rng.random() < 0.5 or theme is CHANGE_THEME
