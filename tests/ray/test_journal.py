@@ -53,7 +53,7 @@ async def pay(file: str) -> str:
 async def checkout(ctx: StepContext) -> str:
     file = ctx.task.inputs["file"]
     note(file, "step")
-    payment = asyncio.ensure_future(ctx.once("pay", pay, file))
+    payment = asyncio.ensure_future(ctx.once("pay", pay, file, atomic=True))
     while not ctx.attempt:
         if Path(file).read_text().count("request") == 2:
             ctx.host.expire()
