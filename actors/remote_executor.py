@@ -197,7 +197,8 @@ class RemoteExecutor:
                 task_bytes,
                 tuple([state.output_digest(parent_step) for parent_step, _ in parents]),
             )
-        return state.task if task_bytes <= _MAX_SENT_BYTES else None, tuple(parents), caching
+        is_sent = task_bytes <= _MAX_SENT_BYTES or state.task.inputs_blob  # The log omits those.
+        return state.task if is_sent else None, tuple(parents), caching
 
     def _release(self, run_id: str) -> None:
         for pool in self._caching_pools:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+from agentraft_ray._engine.definitions import importable_part
+from agentraft_ray._util.import_paths import path_of_node
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.cluster._cluster import Cluster
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -24,4 +26,14 @@ def wrap_on(deployment: str, pipeline: Pipeline, parent: CompiledPipeline) -> Co
         cluster = _clusters.get(deployment)
         if cluster is None:
             cluster = _clusters[deployment] = Cluster.connect(name=deployment)
-    return cluster.coordinator(pipeline, parent.verifier, parent.child_settings, None)
+    child = _find_node_path(pipeline, parent) or pipeline
+    return cluster.coordinator(child, parent.verifier, parent.child_settings(pipeline), None)
+
+
+def _find_node_path(pipeline: Pipeline, parent: CompiledPipeline) -> str:
+    """Return the import path of a checked node, which cannot be pickled, or else ""."""
+    for step in parent.pipeline.block:
+        for name, node in step._nodes.items():
+            if node is pipeline and (path := importable_part(parent).pipeline):
+                return path_of_node(path, step.name, name)
+    return ""

@@ -609,8 +609,9 @@ def _reject_own_output(
 ) -> None:
     """Handle a step that has raised a rejection. Without an output, unusable blame fails it."""
     target = resolve_blame(run.state, attempt.step, verdict)
-    if target.problem or target.is_overruled:
-        why = target.problem or f"{verdict.reasoning} (the output of {verdict.blame!r} was kept)"
+    if target.problem or target.obstacle:
+        note = f"the output of {verdict.blame!r} {target.obstacle}"
+        why = target.problem or f"{verdict.reasoning} ({note})"
         fail_attempt(run, attempt, FailureCause.NON_RETRYABLE, why, True)
     else:
         verification.reject(run, attempt, verdict, causes)

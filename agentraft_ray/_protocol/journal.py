@@ -53,6 +53,8 @@ class _Outcome(NamedTuple):
     is_cancelled: bool
     entry: TraceEntry | None
     conversation: bytes  # The `CallDetails.conversation` of a call that has succeeded.
+    started_at: float  # The Unix time, also for `ended_at`.
+    ended_at: float
 
 
 class _EffectUse(NamedTuple):
@@ -124,7 +126,13 @@ class Journal:
                     conversation = record.details.conversation
             self.outcomes.pop(record.path, None)
             self.outcomes[record.path] = _Outcome(
-                position, record.is_pinned, record.stage == "cancelled", entry, conversation
+                position,
+                record.is_pinned,
+                record.stage == "cancelled",
+                entry,
+                conversation,
+                started_at=record.at - (0.0 if record.stage == "reused" else record.seconds),
+                ended_at=record.at,
             )
             self.answers.pop(record.id, None)
             self.unread.pop(record.id, None)
@@ -151,25 +159,95 @@ class Journal:
         self.has_progressed = False
         self.failed_model_calls = frozenset()
 
-    def rewind(self, position: int) -> None:
+    def rewind(self, position: int, *, passed: Container[bytes] = (), kept: int = -1) -> None:
         """Discard the call outcomes after the last side effect, so that a retry repeats them.
 
-        Calls that ran in parallel with an effect are kept. If the step
-        has no effects, all outcomes are discarded.
+        Calls that ran in parallel with an effect are kept. If the step has no effects, all outcomes
+        are discarded.
+
+        Args:
+            position: The log position at which the retry starts.
+            passed: The ids of the child runs that count as ordinary calls.
+            kept: A log position up to which outcomes are kept in any case.
         """
-        enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
-        ends = [use.position for use in self.effects.values()]
+        effects = {path: use for path, use in self.effects.items() if use.id not in passed}
+        enclosing = {outer for path in effects for outer in enclosing_paths(path)}
+        ends = [use.position for use in effects.values()]
         ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]
-        last = max(ends, default=-1)
+        last = max([kept, *ends])
         later = [
             path
             for path, outcome in self.outcomes.items()
             if outcome.position > last and not (ends and outcome.is_pinned)
         ]
-        self.forget(later, position)
+        self._restart_without(later, position)
+        self.effects = {
+            path: use
+            for path, use in self.effects.items()
+            if path in effects or path in self.outcomes
+        }
+
+    def _restart_without(self, paths: Collection[bytes], position: int) -> None:
+        self.forget(paths, position)
         self.answers = self.clarifications()
         self.answered = {}
         self.unread = {}
+
+    def find_path(self, child: bytes) -> bytes | None:
+        """Return the path at which the step has received the result of a child run, or None."""
+        paths = (path for path, use in self.effects.items() if use.id == child)
+        return next(filter(self.outcomes.__contains__, paths), None)
+
+    def find_later(self, child: bytes) -> set[bytes]:
+        """Return the paths of the calls and effects that may have used a child run's result.
+
+        A call that has started before the child ended ran in parallel, and so did its inner calls.
+        """
+        path = self.find_path(child)
+        if path is None:
+            return {*self.outcomes, *self.effects}
+        end = self.outcomes[path]
+        later = {
+            path
+            for path, outcome in self.outcomes.items()
+            if outcome.position > end.position and outcome.started_at >= end.ended_at
+        }
+        later |= {
+            path
+            for path, use in self.effects.items()
+            if use.position > end.position and path not in self.outcomes
+        }
+        parallel = self.outcomes.keys() - later
+        return {path for path in later if parallel.isdisjoint(enclosing_paths(path))}
+
+    def list_ids_before(self, child: bytes) -> set[bytes]:
+        """Return the ids of the effects and child runs that are not among `find_later`."""
+        later = self.find_later(child)
+        return {use.id for path, use in self.effects.items() if path not in later}
+
+    def go_back_to(self, child: bytes, position: int) -> None:
+        """Remove `find_later` from the journal, as a rollback removes the work of later steps."""
+        later = self.find_later(child)
+        self._restart_without(later, position)
+        self.effects = {path: use for path, use in self.effects.items() if path not in later}
+
+    def find_calls_hiding(self, child: bytes) -> tuple[bytes, ...]:
+        """Return the calls that must run again, so that a child run inside a call can do so too.
+
+        These are the calls around the child, and all later calls. The result is empty if no
+        recorded call encloses the child.
+        """
+        path = self.find_path(child)
+        if path is None or self.outcomes.keys().isdisjoint(enclosing_paths(path)):
+            return ()
+        end = self.outcomes[path].position
+        later = (path for path, outcome in self.outcomes.items() if outcome.position > end)
+        return tuple(path for path in later if path not in self.effects)
+
+    def has_reply_after(self, position: int) -> bool:
+        """Return True if the step has received a model's reply after a log position."""
+        entries = self.trace_entries(position + 1)
+        return any(entry.is_generated for entry in entries)
 
     def find_last_model_call(self) -> tuple[bytes, ...]:
         """Return the paths of an agent's last model call and of all later calls.

@@ -48,6 +48,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         answers: The models that have answered, or None if none is known.
         reviewed_at: The Unix time at which a reviewer has supplied the result, or 0.
         needs_value: Whether the run was reopened for a human to enter a failed step's output.
+        rejections: The number of retries after a rejection, excluding those that a fork inherited.
     """
 
     log_index: int = 0
@@ -78,6 +79,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     answers: Answers | None = None
     reviewed_at: float = 0.0
     needs_value: bool = False
+    rejections: int = 0
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -99,6 +101,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             has_acting_children=any(it.has_acted for it in state.started_children.values()),
             retried_index=state.reopened_position,
             needs_value=any(progress.unfilled for progress in state.progress.values()),
+            rejections=state.rejected_count - state.inherited_rejections,
             estimated=state.estimated,
             edited_by="; ".join(
                 f"{state.plan.name(step)}: {chosen.edited_by}"

@@ -23,8 +23,10 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import (
     BLAME,
+    BLAME_OF_NODE,
     HUMAN,
     AttemptRejected,
+    CallsForgotten,
     CandidateFinding,
     Certificate,
     DecisionApplied,
@@ -138,7 +140,7 @@ def _on_stored_output_failed(
     run: Run, attempt: Attempt, verdict: VerificationResult, target: BlameTarget
 ) -> None:
     """Handle a new verifier's rejection of a stored output, or its abstention."""
-    if new_checks.needs_review(run.state, attempt.step, verdict, target):
+    if target.is_outside or new_checks.needs_review(run.state, attempt.step, verdict, target):
         pass_to_human(run, attempt, verdict)
     elif run.state.has_commit(attempt.step):
         new_checks.blame(run, attempt, verdict, target, recheck=_recheck_of(verdict))
@@ -351,9 +353,7 @@ def _follow_verdict(
             on_verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
         case VerdictKind.REJECT | VerdictKind.ABSTAIN if is_stored:
             _on_stored_output_failed(run, attempt, result, target)
-        case _ if target.is_overruled or (
-            target.is_due and _contradicts_human(run, attempt, result)
-        ):
+        case _ if target.obstacle or (target.is_due and _contradicts_human(run, attempt, result)):
             pass_to_human(run, attempt, result)
         case _ if target.is_due:
             reject(run, attempt, result)
@@ -654,11 +654,14 @@ def reject(
     is_free: bool = False,
 ) -> None:
     assert attempt.payload is not None
+    target = resolve_blame(run.state, attempt.step, result)
+    if target.is_outside and target.is_due:
+        _blame_earlier_node(run, attempt, result)
+        return
     certificate = _certify_attempt(run, attempt, result, remarks=False)
     is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
-    target = resolve_blame(run.state, attempt.step, result)
     is_free = is_free or target.is_due or _is_free(run, attempt)
     if target.step < 0 and _may_revise(run, attempt, result, is_free=is_free):
         causes = _find_last_model_call(run, attempt)
@@ -680,6 +683,37 @@ def reject(
             recheck=_recheck_of(result),
             skipped=result.skipped,
         )
+    )
+    if target.is_due and target.step == attempt.step:
+        _uncover_child(run, attempt.step, target.child)
+
+
+def _uncover_child(run: Run, step: int, name: str) -> None:
+    """Discard the calls whose replay would skip a blamed child run, such as a graph's node."""
+    state = run.state
+    journal = state.of(step).journal
+    for key, child in state.started_children.items():
+        is_blamed = child.name == name and state.holders.get(key) == step
+        if is_blamed and journal is not None and (paths := journal.find_calls_hiding(key)):
+            run.persist(CallsForgotten(step, paths, run.now))
+
+
+def _blame_earlier_node(run: Run, attempt: Attempt, verdict: VerificationResult) -> None:
+    """End the run of a checked node with a blame, on which its parent acts.
+
+    The output stays with its verdict. A human reviews it if the parent cannot go back.
+    """
+    has_output = verdict.verifier != STEP_VERIFIER
+    if has_output:
+        run.persist(_proposal(run, attempt, _certify_attempt(run, attempt, verdict)))
+    run.fail(
+        attempt.step,
+        BLAME_OF_NODE,
+        verdict.reasoning or verdict.hint or "",
+        hint=verdict.hint or "",
+        blame=verdict.blame,
+        error_type=verdict.error_type.value,
+        verifier=plain_name(verdict.verifier) if has_output else "",
     )
 
 

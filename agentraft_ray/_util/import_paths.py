@@ -8,12 +8,20 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePath
 from types import ModuleType
 from typing import Any
+from urllib.parse import quote, unquote
 
 from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import describe_exception
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["add_project_to_path", "import_object", "in_script", "module_name", "path_of"]
+__all__ = [
+    "add_project_to_path",
+    "import_object",
+    "in_script",
+    "module_name",
+    "path_of",
+    "path_of_node",
+]
 
 
 def add_project_to_path() -> list[str]:
@@ -33,6 +41,7 @@ def import_object(path: str) -> Any:
     'digest'
     """
     module_name, colon, attribute = path.partition(":")
+    attribute, is_node, node = attribute.partition("#")
     if not colon or not module_name or not attribute:
         raise InvalidConfig(
             f"an import path must have the form 'package.module:attribute', got {path!r}."
@@ -62,7 +71,25 @@ def import_object(path: str) -> Any:
                 f"attribute {name!r}. Use the name of a variable in that module."
             )
         found = getattr(found, name)
-    return found
+    return _find_node(path, found, *map(unquote, node.partition("/")[::2])) if is_node else found
+
+
+def path_of_node(pipeline: str, step: str, node: str) -> str:
+    """Return the import path of a checked node. It uses names, because a release moves positions.
+
+    >>> path_of_node("app:pipeline", "sql", "research/grade")
+    'app:pipeline#sql/research%2Fgrade'
+    """
+    return f"{pipeline}#{quote(step, safe='')}/{quote(node, safe='')}"
+
+
+def _find_node(path: str, owner: object, step_name: str, node: str) -> object:
+    for step in getattr(owner, "block", [owner]):
+        if getattr(step, "name", None) == step_name and node in getattr(step, "_nodes", ()):
+            return step._nodes[node]
+    raise InvalidConfig(
+        f"{path!r} cannot be imported: step {step_name!r} has no checked node {node!r}."
+    )
 
 
 def path_of(wanted: object, modules: Iterable[str]) -> str:

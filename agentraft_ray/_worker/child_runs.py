@@ -90,7 +90,7 @@ class ChildRequest:
     """
 
     pipeline: Pipeline
-    task: Task
+    task: Task | TaskRecord
     run_id: str
     budget: BudgetSpec | None
     replaced: tuple[str, ...]
@@ -191,8 +191,8 @@ class _Coordinator(Protocol):
     @property
     def client(self) -> _Client: ...
 
-    async def run(
-        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    async def _run_as(
+        self, run_id: str, task: Task | TaskRecord, budget: Budget | None
     ) -> RunResult: ...
 
     async def resume(self, run_id: str) -> RunResult: ...
@@ -477,7 +477,7 @@ async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode
     while True:
         result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
         if result is None:
-            result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
+            result = await coordinator._run_as(run_id, task, _limits(budget, FREE))
         else:
             if result.status in ("failed", "cancelled") and (
                 mode == "retry"

@@ -17,6 +17,7 @@ from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray.agents._langgraph.agent import langgraph
+    from agentraft_ray.agents._langgraph.nodes import Node
     from agentraft_ray.agents._openai_agents import openai_agents
     from agentraft_ray.agents._pydantic_ai import pydantic_ai
     from agentraft_ray.agents._recorded.smolagents import smolagents
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "File",
+    "Node",
     "current_step",
     "langgraph",
     "openai_agents",
@@ -36,6 +38,7 @@ __all__ = [
 
 
 _MODULES = {
+    "Node": "_langgraph.nodes",
     "langgraph": "_langgraph.agent",
     "openai_agents": "_openai_agents",
     "pydantic_ai": "_pydantic_ai",

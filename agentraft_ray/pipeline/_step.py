@@ -309,6 +309,10 @@ class Step:
         if isinstance(self.after, str):
             self.after = (self.after,)
         _check_ray_options(self.name, self.ray_options or {})
+        self._collect_children()
+
+    def _collect_children(self) -> None:
+        """Check the declared children, and add the checked nodes of the step's graph."""
         if not isinstance(self.children, Collection) or not all(
             isinstance(child, Step) or hasattr(child, "block") for child in self.children
         ):
@@ -316,7 +320,14 @@ class Step:
                 f"step {self.name!r}: children must be a list of steps and pipelines, got "
                 f"{self.children!r:.100}."
             )
-        self.children = tuple(self.children)
+        # `dataclasses.replace` passes the nodes of the earlier function as children.
+        declared = [child for child in self.children if not _is_node_pipeline(child)]
+        self.children = (*declared, *self._nodes.values())
+        if self._nodes and self.vote:
+            raise InvalidPipeline(
+                f"step {self.name!r}: a graph with checks= must not vote as a whole. Pass the vote "
+                "to one of its nodes, as in Node(vote=...)."
+            )
 
     def _check_voters(self, prompt: Prompt) -> None:
         if self.vote and "candidates" in prompt.settings:
@@ -406,6 +417,17 @@ class Step:
         return tuple(dict.fromkeys(texts))
 
     @property
+    def _nodes(self) -> Mapping[str, Child]:
+        """The pipeline of each checked node of the step's graph, by the node's name."""
+        nodes: Mapping[str, Child] = getattr(self.fn, "__dict__", {}).get("checked_nodes", {})
+        return nodes
+
+    @property
+    def _is_node(self) -> bool:
+        """Whether the step runs one checked node of a graph."""
+        return "is_node" in getattr(self.fn, "__dict__", {})
+
+    @property
     def _is_prompt(self) -> bool:
         """Whether the step's function was created by `llm`."""
         return self._prompt is not None
@@ -421,6 +443,8 @@ class Step:
 
         The type then decides which outputs are valid, and the rules for prose do not apply.
         """
+        if self._is_node:  # An update may be empty, or report an error to the next node.
+            return True
         if prompt := self._prompt:
             return prompt.output is not str
         return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
@@ -428,11 +452,8 @@ class Step:
     @cached_property
     def _may_have_no_result(self) -> bool:
         """True if the step has `children` and its return type determines if None or `[]` passes."""
-        return bool(self.children) and bare(OutputType(self.fn).annotation) not in (
-            str,
-            Any,
-            object,
-        )
+        has_children = len(self.children) > len(self._nodes)
+        return has_children and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit cached values, because a cluster identifies a pipeline by its pickled form."""
@@ -452,6 +473,10 @@ class Step:
             The function's output.
         """
         return await maybe_await(self(ctx))
+
+
+def _is_node_pipeline(child: Child) -> bool:
+    return any(step._is_node for step in getattr(child, "block", ()))
 
 
 def _check_ray_options(name: str, options: Mapping[str, Any]) -> None:

@@ -237,12 +237,12 @@ class TieredVerifier(CombinedVerifier):
 
 
 class ImplicitVerifier(TieredVerifier):
-    """The default verifier if nothing selects its judge. Prompts and votes use only `l1`."""
+    """The default verifier if nothing selects its judge. Prompts, votes and nodes use `l1`."""
 
     @staticmethod
     def judges(step: Step) -> bool:
         """Return whether a judge that nothing has selected verifies this step."""
-        return step.vote is None and not step._is_prompt
+        return step.vote is None and not (step._is_prompt or step._is_node)
 
 
 def _skipping(

@@ -65,6 +65,7 @@ class ChildCall(StepCall):
     """A child run. The call's name is the run id, so a restarted step finds the same run."""
 
     kind = "run"
+    noun = "child run"
 
     def __init__(
         self,
@@ -160,7 +161,7 @@ class ChildCall(StepCall):
         child = run_id if name == error.fields.get("step") else f"{name!r} ({run_id})"
         reason = str(error).removeprefix(f"{MaxRetriesExceeded.__name__}: ")
         reason = reason.rsplit(EFFECTS_NOTE, 1)[0]  # The error of the parent lists them too.
-        message = f"child run {child}: {reason}"
+        message = f"{self.noun} {child}: {reason}"
         return outcome._replace(error=replace(outcome.error, message=message))
 
     def is_outdated(self, record: CallRecorded, position: int) -> bool:
@@ -278,9 +279,7 @@ class ChildCall(StepCall):
             revision = None
             if earlier and (self._replaces or not self._is_resumed(earlier)):
                 revision = self._revision(earlier)
-            is_new = earlier is None or self._replaces or earlier.stage == "interrupted"
-            if is_new or (earlier and not is_final and await self._had_fallback(earlier, revision)):
-                await self._account_for_earlier_effects()
+            await self._prepare_start(earlier, revision)
             if earlier is None:
                 self._refer_to(self._own_id, self._new_info(None))
             else:
@@ -299,6 +298,16 @@ class ChildCall(StepCall):
             return status, "resume"
         # A fork shares its children with its origin.
         return status, "retry" if status.was_started or is_forked or self.ctx.keys_of else "start"
+
+    async def _prepare_start(self, earlier: CallRecorded | None, revision: Revision | None) -> None:
+        """Account for the step's earlier effects, if the child may perform new ones."""
+        if (
+            earlier is None
+            or self._replaces
+            or earlier.stage == "interrupted"
+            or (not self._is_final(earlier) and await self._had_fallback(earlier, revision))
+        ):
+            await self._account_for_earlier_effects()
 
     async def _identify(self) -> CallRecorded | None:
         """Find the latest record of the child, or of the child that it replaces.
@@ -392,9 +401,9 @@ class ChildCall(StepCall):
     def _refer_to(self, run_id: str, info: ChildInfo | None, *, has_acted: bool = True) -> None:
         if run_id != self.spec.name:
             self.spec = dataclasses.replace(self.spec, name=run_id)
-        self.details = self.details and replace(
-            self.details, child=info and replace(info, has_acted=has_acted)
-        )
+        if info is not None:
+            info = replace(info, has_acted=has_acted and not info.is_node)
+        self.details = self.details and replace(self.details, child=info)
 
     async def _revise(self, earlier: CallRecorded, revision: Revision) -> bool:
         """Replace the child with a fork, or return False if it keeps its result.
@@ -485,10 +494,7 @@ class ChildCall(StepCall):
         """Return the child's result and report its cost, or suspend the step if the child waits."""
         execution = self.execution
         run_id = self.spec.name
-        replaced = await self._history.replaced_children(self.id, self._pipeline.name)
-        if self.details and self.details.child and not self.details.child.generation:
-            others = await self._siblings.taken_by_others(self._child.info)
-            replaced += tuple(other.run for other in others)
+        replaced = await self._list_replaced()
         request = self._request(run_id, status, replaced, self._child.hint or "")
         result = await self._follow(request, mode)
         if result.is_parked:
@@ -511,6 +517,14 @@ class ChildCall(StepCall):
             await execution.abort_with(NonRetryableError(stop))  # The step must not hide it.
         await self._note_result(result)
         return result
+
+    async def _list_replaced(self) -> tuple[str, ...]:
+        """Return the earlier child runs whose decisions may hold for this child."""
+        replaced = await self._history.replaced_children(self.id, self._pipeline.name)
+        if self.details and self.details.child and not self.details.child.generation:
+            others = await self._siblings.taken_by_others(self._child.info)
+            replaced += tuple(other.run for other in others)
+        return replaced
 
     async def _follow(self, request: ChildRequest, mode: ChildMode) -> RunResult:
         """Run the child. Request it again if a stop that was meant for an earlier call ends it."""

@@ -11,7 +11,7 @@ import msgspec
 
 from agentraft_ray._protocol.messages import Finding, KnownEffect, Replay
 from agentraft_ray._protocol.plan import UNNAMED
-from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Note, Rerun
+from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Note, Rerun, TaskRecord
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import Revision, fingerprint_of_child
 from agentraft_ray._worker.versions import child_versions, runs_code, short_digest
@@ -82,7 +82,7 @@ class ChildSpec:
     """
 
     pipeline: Pipeline
-    task: Task
+    task: Task | TaskRecord
     key: bytes
     info: ChildInfo
     hint: str | None

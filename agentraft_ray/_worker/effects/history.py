@@ -295,8 +295,8 @@ class EffectHistory:
                 self.ids.reserve(effect.id, effect.path)
         return bool(inside)
 
-    async def show_earlier(self, *, is_replayed: bool = True) -> list[CallRecorded]:
-        """Return the latest records of the `earlier` effects, and log that a model sees them.
+    async def read_earlier(self, *, is_replayed: bool = True) -> list[CallRecorded]:
+        """Return the latest records of the `earlier` effects.
 
         Unless the conversation `is_replayed`, this includes the effects in the journal.
         """
@@ -304,7 +304,11 @@ class EffectHistory:
             await self.ledger()
         own = [it for it in self.known.values() if it.is_own and not it.is_child]
         shown = self.earlier if is_replayed else own
-        effects = [await self.execution.read(effect.position) for effect in shown]
+        return [await self.execution.read(effect.position) for effect in shown]
+
+    async def show_earlier(self, *, is_replayed: bool = True) -> list[CallRecorded]:
+        """Return the result of `read_earlier`, and log that a model sees those effects."""
+        effects = await self.read_earlier(is_replayed=is_replayed)
         for record in effects:
             known = self.known.get(record.id)
             is_new = known and not known.is_accounted_for and record.id not in self._excused

@@ -11,12 +11,11 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, TypeAlias, Union
 
-from langchain_core.exceptions import ContextOverflowError
 from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
 from langchain_core.messages.base import TextAccessor
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
-from langgraph.errors import GraphBubbleUp, GraphRecursionError
+from langgraph.errors import GraphBubbleUp
 from langgraph.graph import StateGraph
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
@@ -32,26 +31,28 @@ from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._langgraph.graphs import (
     graphs_within,
+    invoke_graph,
     list_referenced_tools,
     tools_of,
     unsupported_feature,
 )
 from agentraft_ray.agents._langgraph.hooks import install_hooks
+from agentraft_ray.agents._langgraph.nodes import Checks, build_checked_nodes
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.tools import describe_mcp
 from agentraft_ray.agents._langgraph.values import with_stable_ids
+from agentraft_ray.agents._langgraph.visits import CheckedNode, Visits
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.pipeline._visit import STATE
 
 __all__ = ["langgraph"]
 
 _Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 _Values: TypeAlias = Mapping[str, Any]
 _RESERVED_KEYS = {"thread_id", "checkpoint_id", "checkpoint_ns"}
-# These errors are matched by name, because the langchain package is optional.
-_FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
 
 
 def langgraph(
@@ -61,6 +62,7 @@ def langgraph(
     *,
     output: str | Callable[[Any], Any] | None = None,
     returns: Any = None,
+    checks: Checks | None = None,
     context: Any = None,
     stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
@@ -93,6 +95,9 @@ def langgraph(
             The default is the structured response, else the text of the last message if the graph
             added it, else the state without the conversation.
         returns: The type of the output. The default is the `response_format` of an agent.
+        checks: The nodes that are verified, retried and blamed like steps, each with its verifier
+            or a `Node`. Write "outer/inner" for a node of a subgraph, and None for a node that has
+            no check but may be blamed.
         context: The graph's runtime context, or a function that creates it from the step context or
             no argument. If nodes or tools change it, it must be a function.
         stateful: The names of the nodes and tools that change `context`. They run again in each
@@ -144,8 +149,7 @@ def langgraph(
     }
     install_hooks()
 
-    async def run_graph(run: GraphRun) -> Any:
-        ctx = run.ctx
+    async def configure(run: GraphRun, ctx: StepContext) -> tuple[RunnableConfig, Any]:
         run.note_names(tools)
         if run.has_unmatched_effects:
             run.note_names([name for one in graphs for name in list_referenced_tools(one)])
@@ -156,11 +160,24 @@ def langgraph(
         config: RunnableConfig = {"configurable": {**(values or {}), "thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
+        return config, make_context(ctx)
+
+    nodes = build_checked_nodes(graph, {} if checks is None else checks, options, configure)
+
+    async def run_graph(run: GraphRun) -> Any:
+        ctx = run.ctx
+        if nodes:
+            _check_step(run, nodes)
+        config, runtime_context = await configure(run, ctx)
         request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
+        if nodes:
+            needs_outputs = callable(context) or callable(configurable)
+            run.visits = Visits(run, nodes, needs_outputs=needs_outputs)
+            run.visits.generated.add(initial, is_generated=False)
         # A graph around this run must not become the parent of this graph.
         with assigned(var_child_runnable_config, None):
-            final = await _invoke(graph, initial, config, make_context(ctx))
+            final = await invoke_graph(graph, initial, config, runtime_context)
         if output is None:
             return _default_output(final, initial, messages)
         return output(final) if callable(output) else final.get(output)
@@ -173,27 +190,30 @@ def langgraph(
             "tools": sorted(name for one in graphs for name in (*one.nodes, *tools_of(one))),
         }
 
-    return step_function(
+    function = step_function(
         running_agent(run_graph, options, pauses=[GraphBubbleUp], kind=GraphRun),
         f"the graph {graph.get_name()!r}",
         _output_type(graph, output) if returns is None else returns,
         options.other_tools(tools) - annotated,
         settings,
     )
+    vars(function)["checked_nodes"] = {key: node.pipeline for key, node in nodes.items()}
+    return function
 
 
-async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: Any) -> Any:
-    try:
-        return await graph.ainvoke(state, config, context=context)
-    except Exception as error:
-        if (
-            isinstance(error, (GraphRecursionError, ContextOverflowError))
-            or type(error).__name__ in _FINAL_ERRORS
-        ):
-            raise NonRetryableError(
-                f"The graph stopped with {type(error).__name__}: {error}"
-            ) from error
-        raise
+def _check_step(run: GraphRun, nodes: Mapping[str, CheckedNode]) -> None:
+    """Fail a step that does not declare its graph's checked nodes, or whose task hides `state`."""
+    declared = run.journal.step._nodes
+    if any(declared.get(key) is not node.pipeline for key, node in nodes.items()):
+        run.reject(
+            "A graph with checks= must be its step's function, but another function has called "
+            "it. Write Step(name, langgraph(...)), and use prompt= and output= for your own code."
+        )
+    if STATE in run.ctx.task.inputs:
+        run.reject(
+            f"The task of a graph with checks= must not have an input named {STATE!r}, because "
+            "the checks of its nodes receive the graph's state under that name. Rename the input."
+        )
 
 
 def _initial_state(request: Any, messages: str) -> Any:

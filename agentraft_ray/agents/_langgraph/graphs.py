@@ -14,13 +14,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from langchain_core.exceptions import ContextOverflowError
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import ensure_config
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.constants import START
-from langgraph.errors import ParentCommand
+from langgraph.errors import GraphRecursionError, ParentCommand
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -31,20 +32,24 @@ from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._langgraph.updates import as_returned
 from agentraft_ray.agents._langgraph.values import (
     Containers,
     fingerprint,
     with_ids,
     with_stable_ids,
 )
+from agentraft_ray.agents._langgraph.visits import Draft, Place
 from agentraft_ray.agents._recorded.calls import invoke, label
-from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 
 _INVOCATION = "__agentraft_invocation"
 _SENT_TASK = "__pregel_push"  # The first part of the path of a task that a `Send` started.
-_MIDDLEWARE_NODES = (".before_agent", ".before_model", ".after_model", ".after_agent")
+MIDDLEWARE_NODES = (".before_agent", ".before_model", ".after_model", ".after_agent")
 _REPLAYABLE_STREAMS = {"values", "updates"}
 _MAX_REFERENCES = 10_000  # The variables that the search for a node's tools visits.
+# These errors are matched by name, because the langchain package is optional.
+_FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
 _wrapped_nodes: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 
@@ -125,6 +130,21 @@ def list_referenced_tools(graph: Pregel[Any, Any, Any, Any]) -> list[str]:
     return names
 
 
+async def invoke_graph(graph: Any, state: Any, config: RunnableConfig, context: Any) -> Any:
+    """Return the final state of a graph. An exceeded limit is an error that no retry can fix."""
+    try:
+        return await graph.ainvoke(state, config, context=context)
+    except Exception as error:
+        if (
+            isinstance(error, (GraphRecursionError, ContextOverflowError))
+            or type(error).__name__ in _FINAL_ERRORS
+        ):
+            raise NonRetryableError(
+                f"The graph stopped with {type(error).__name__}: {error}"
+            ) from error
+        raise
+
+
 async def start_graph(
     run: GraphRun,
     method: Callable[..., Any],
@@ -147,7 +167,8 @@ async def start_graph(
         "after": options.get("interrupt_after") or graph.interrupt_after_nodes,
     }
     scope = run.journal.scope.child(b"graph", *identity)
-    invocation = _Invocation(run, scope, graph.channels, breakpoints)
+    place = run.visits.graphs.get(run.journal.scope) if run.visits else None
+    invocation = _Invocation(run, scope, graph.channels, breakpoints, place)
     if graph not in _wrapped_nodes:
         _wrapped_nodes[graph] = {
             name: node if name == START else node.copy({"bound": _Node(name, node.bound)})
@@ -155,6 +176,8 @@ async def start_graph(
         }
     journaled = copy.copy(graph)
     journaled.nodes = _wrapped_nodes[graph]
+    if run.visits and place is not None:
+        journaled.nodes = run.visits.without_limits(place, journaled.nodes)
     journaled.checkpointer = False
     journaled.interrupt_before_nodes = journaled.interrupt_after_nodes = ()
     state = with_stable_ids(input, graph.channels, run.seed + scope.path, lambda _: False)
@@ -206,6 +229,7 @@ class _Invocation:
 
     Attributes:
         breakpoints: The names of the nodes "before" and "after" which the graph stops, or "*".
+        place: The visit of the node that this graph is, or None if no node in it can be checked.
         failures: The superstep and journal path of each node that has raised an exception.
         started: The first superstep of each node.
     """
@@ -214,6 +238,7 @@ class _Invocation:
     scope: Scope
     channels: Mapping[str, Any]
     breakpoints: Mapping[str, Any]
+    place: Place | None
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
     started: dict[str, int] = dataclasses.field(default_factory=dict)
 
@@ -239,6 +264,10 @@ class _Invocation:
         self.run.approved.update(calls)
 
 
+class UnrecordedNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
+    """The base class of a node that runs again in each replay, while its calls are replayed."""
+
+
 class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     """A stateless wrapper around a node, shared by all runs of a graph."""
 
@@ -257,21 +286,73 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     async def _execute(self, node: Callable[..., Any], state: Any, config: RunnableConfig) -> Any:
         invocation: _Invocation = config["configurable"][_INVOCATION]
         run = invocation.run
+        visits = run.visits
         name = self._node
-        inner = self._inner
         step = config["metadata"]["langgraph_step"]
         path = config["metadata"]["langgraph_path"]
         identity = invocation.identify(name, step, path)
+        place = None
+        if visits and invocation.place is not None:
+            place = visits.enter(invocation.place, name, step, path)
+            identity += tuple(visits.list_repairs(place))
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
-        if name.endswith(_MIDDLEWARE_NODES):
-            run.mark_auxiliary(scope)
-        calls = _tool_calls(state) if isinstance(inner, ToolNode) else []
+        calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
             "before", name, stops, [call_key(call["name"], call["args"]) for call in calls]
         )
-        # The argument of a `Send` is not the state.
-        is_state = path[0] != _SENT_TASK and not isinstance(inner, Pregel)
+        answered = {call["id"] for call in calls}
 
+        def with_message_ids(output: Any) -> Any:
+            return with_stable_ids(
+                output,
+                invocation.channels,
+                run.seed + scope.path,
+                lambda message: getattr(message, "tool_call_id", "") in answered,
+            )
+
+        async def run_here() -> Any:
+            if visits and place is not None and isinstance(self._inner, Pregel):
+                visits.graphs[scope] = place
+            return with_message_ids(await self._run(invocation, scope, node, state, config))
+
+        try:
+            if visits and place is not None and (checked := visits.find_node(place)):
+                draft = None
+                if checked.acts or visits.has_started_here(scope):
+                    try:
+                        draft = Draft(await run_here())
+                    except ParentCommand as raised:  # It must not bypass the check.
+                        draft = Draft(with_message_ids(as_returned(raised, config)))
+                visit = invocation.scope.child(b"visit", *identity)
+                output = with_message_ids(await visits.verify(place, visit, state, config, draft))
+                scope.is_generated |= visit.is_generated
+            else:
+                output = await run_here()
+        except Exception:
+            invocation.failures.append((step, scope.path))
+            raise
+        if visits and place is not None:
+            visits.generated.add(output, is_generated=scope.is_generated)
+        await invocation.confirm("after", name, stops, [])
+        return output
+
+    async def _run(
+        self,
+        invocation: _Invocation,
+        scope: Scope,
+        node: Callable[..., Any],
+        state: Any,
+        config: RunnableConfig,
+    ) -> Any:
+        """Run or replay the node in the graph's own step."""
+        run = invocation.run
+        name = self._node
+        inner = self._inner
+        if name.endswith(MIDDLEWARE_NODES):
+            run.mark_auxiliary(scope)
+        # The argument of a `Send` is not the state.
+        is_sent = config["metadata"]["langgraph_path"][0] == _SENT_TASK
+        is_state = not is_sent and not isinstance(inner, Pregel | UnrecordedNode)
         containers = Containers(state if is_state else None, invocation.channels)
 
         async def work() -> Any:
@@ -285,27 +366,17 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         # A new MCP session needs the calls that the node has made in the old one.
         has_session = any(map(run.has_session, tools))
         is_stateful |= has_session and not run.journal.execution.has_result(scope.path)
-        try:
-            # The output of a subgraph or tool node follows from the recorded calls inside it.
-            if is_stateful or isinstance(inner, Pregel) or _only_calls_tools(inner):
-                run.graph_scopes.update([scope] if isinstance(inner, Pregel) else [])
-                with assigned(current_scope, scope):
-                    output = await work()
-                if not is_stateful:
-                    _check_unchanged(run, name, containers, output)
-            else:
-                output = await _record(run, scope, name, config, work, containers, bool(tools))
-        except Exception:
-            invocation.failures.append((step, scope.path))
-            raise
-        await invocation.confirm("after", name, stops, [])
-        answered = {call["id"] for call in calls}
-        return with_stable_ids(
-            output,
-            invocation.channels,
-            run.seed + scope.path,
-            lambda message: getattr(message, "tool_call_id", "") in answered,
-        )
+        # The output of a subgraph or tool node follows from the recorded calls inside it.
+        is_derived = isinstance(inner, Pregel | UnrecordedNode) or _only_calls_tools(inner)
+        if not (is_stateful or is_derived):
+            return await _record(run, scope, name, config, work, containers, bool(tools))
+        if isinstance(inner, Pregel):
+            run.graph_scopes.add(scope)
+        with assigned(current_scope, scope):
+            output = await work()
+        if not is_stateful:
+            check_unchanged(run, name, containers, output)
+        return output
 
 
 async def _record(
@@ -340,7 +411,7 @@ async def _record(
                 f"The output of node {name!r} cannot be recorded: {error}. Keep clients and other "
                 "resources in context=."
             )
-        _check_unchanged(run, name, containers, output)
+        check_unchanged(run, name, containers, output)
         return data, is_raised, sorted(run.approved - approved)
 
     try:
@@ -355,7 +426,8 @@ async def _record(
     return output
 
 
-def _check_unchanged(run: GraphRun, node: str, containers: Containers, output: Any) -> None:
+def check_unchanged(run: GraphRun, node: str, containers: Containers, output: Any) -> None:
+    """Fail the step if a node has changed its input in place without returning the change."""
     if (key := containers.undo_changes(output)) is not None:
         run.reject(
             f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy "

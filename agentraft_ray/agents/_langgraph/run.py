@@ -13,6 +13,7 @@ from agentraft_ray._providers.registry import split_model
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.agents._langgraph.values import GraphCodec
+from agentraft_ray.agents._langgraph.visits import Visits
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.prompts import RecordedPrompt
 from agentraft_ray.pipeline import StepContext
@@ -29,6 +30,7 @@ class GraphRun(AgentRun):
         seed: The source of the ids of messages.
         graph_scopes: The scopes that only run a graph: those of the step and of subgraph nodes.
         approved: The `call_key` of each tool call that a human has approved.
+        visits: The visits of the graph's checked nodes, or None if it has none.
     """
 
     def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
@@ -37,6 +39,7 @@ class GraphRun(AgentRun):
         self.seed = f"{ctx.run_id} {ctx.step_name}".encode()
         self.graph_scopes = {self.root}
         self.approved: set[str] = set()
+        self.visits: Visits | None = None
 
     @property
     def records_tools(self) -> bool:

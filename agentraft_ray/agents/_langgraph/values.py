@@ -27,7 +27,7 @@ from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._results import ResultCodec
 from agentraft_ray.errors import OutputNotEncodable
 
-_ROOT = "__root__"  # the only channel of a state that has no fields
+ROOT = "__root__"  # the only channel of a state that has no fields
 _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
 _NewId = Callable[[BaseMessage], str | None]
 
@@ -83,7 +83,7 @@ def fingerprint(value: Any) -> bytes:
     try:
         return digest(_FingerprintCodec(sort_keys=True, omits_locations=True).encode(value))
     except OutputNotEncodable:
-        return digest_of_parts(*sorted(fingerprint(field) for field in _fields(value).items()))
+        return digest_of_parts(*sorted(fingerprint(field) for field in read_fields(value).items()))
 
 
 def _is_generated(value: Any) -> bool:
@@ -123,8 +123,8 @@ def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
         return dataclasses.replace(update, update=with_ids(update.update, channels, new_id))
     if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
         return [with_ids(part, channels, new_id) for part in update]
-    if _ROOT in channels:
-        return _assign_message_ids(update, channels[_ROOT], new_id)
+    if ROOT in channels:
+        return _assign_message_ids(update, channels[ROOT], new_id)
     if isinstance(update, (list, tuple)) and all(
         isinstance(pair, tuple) and len(pair) == 2 for pair in update
     ):
@@ -133,7 +133,7 @@ def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
         ]
     fields = {
         key: _assign_message_ids(value, channels.get(key), new_id)
-        for key, value in _fields(update).items()
+        for key, value in read_fields(update).items()
     }
     if isinstance(update, dict):
         return fields
@@ -143,7 +143,8 @@ def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
     return update
 
 
-def _fields(value: Any) -> Mapping[str, Any]:
+def read_fields(value: Any) -> Mapping[str, Any]:
+    """Return the fields of a dict, model or dataclass, or {} for any other value."""
     if isinstance(value, dict):
         return value
     if isinstance(value, BaseModel):
@@ -209,7 +210,7 @@ class Containers:
     def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
         self._channels = channels
         # Validation has copied the containers of a model.
-        fields = {} if isinstance(state, BaseModel) else _fields(state)
+        fields = {} if isinstance(state, BaseModel) else read_fields(state)
         self._copies = [
             (key, value, value.copy())
             for key, value in fields.items()
@@ -245,4 +246,4 @@ def _items(container: Any) -> Any:
 def _written_keys(output: Any) -> Iterator[str]:
     parts = output if isinstance(output, (list, tuple)) else [output]
     for part in parts:
-        yield from _fields(part.update if isinstance(part, Command) else part)
+        yield from read_fields(part.update if isinstance(part, Command) else part)

@@ -1,0 +1,89 @@
+"""The visits of checked nodes, as the log of their graph's run describes them.
+
+A checked node is a part of a step that is verified, retried and blamed on its own. Each visit of
+such a node is a child run that cannot act. A visit is named "a#2" if it is the second of node "a",
+"a#1[0]" if it is one of several parallel tasks, and "sub#1/a#1" inside the node "sub".
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+
+from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded
+
+__all__ = ["NodeVisit", "find_latest_visit", "node_name"]
+
+_VISIT_NUMBER = re.compile(r"#(\d{1,9})(?=$|/|\[\d+\])")
+
+VisitStatus = Literal["running", "committed", "failed", "rolled back"]
+
+
+def node_name(visit: str) -> str:
+    """Return the name of a visit without its visit numbers.
+
+    >>> node_name("research#2/grade#1[0]")
+    'research/grade[0]'
+    """
+    return _VISIT_NUMBER.sub("", visit)
+
+
+def find_latest_visit(name: str, visits: Iterable[str]) -> str | None:
+    """Return the visit that a blame names, or None. A node's name means its latest visit.
+
+    >>> find_latest_visit("a", ["a#9", "a#10", "b#1"])
+    'a#10'
+    """
+    matches = [visit for visit in visits if name in (visit, node_name(visit))]
+    return max(matches, key=lambda visit: [*map(int, _VISIT_NUMBER.findall(visit))], default=None)
+
+
+class NodeVisit(msgspec.Struct, gc=False):
+    """One visit of a checked node. A fork of its child run continues the same visit.
+
+    Attributes:
+        step: The step that runs the graph.
+        position: The log position of the visit's latest record.
+        error: The reason why the visit has failed or was rolled back, or "".
+        runs: The number of attempts and of rejections in each child run, by id, oldest first.
+    """
+
+    step: int
+    name: str
+    position: int = 0
+    status: VisitStatus = "running"
+    error: str = ""
+    runs: dict[str, tuple[int, int]] = {}
+
+    @property
+    def run_id(self) -> str:
+        """The id of the current child run."""
+        return next(reversed(self.runs))
+
+    @property
+    def attempts(self) -> int:
+        """The number of attempts that have ended."""
+        return sum(attempts for attempts, _ in self.runs.values())
+
+    @property
+    def rejections(self) -> int:
+        """The number of outputs that the node's own checks have rejected."""
+        return sum(rejections for _, rejections in self.runs.values())
+
+    def add(self, record: CallRecorded, position: int) -> None:
+        """Update the visit with its next record."""
+        assert record.child is not None
+        self.step = record.step
+        self.position = position
+        self.runs[record.name] = record.child.attempts, record.child.rejections
+        self.error = record.error.message if record.error else ""
+        if record.error is not None:
+            is_accuser = record.error.fields.get("kind") == BLAME_OF_NODE
+            self.status = "rolled back" if is_accuser else "failed"
+        elif record.stage in ("ended", "reused"):
+            self.status = "committed"
+        else:
+            self.status = "running" if record.stage == "began" else "rolled back"

@@ -1,0 +1,179 @@
+"""The child's side of checked nodes: a step that runs one node in a graph of its own.
+
+That graph gives the node all that LangGraph provides, such as its runtime, store and interrupts.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn, TypedDict, Union
+
+import msgspec
+from langchain_core.documents import Document
+from langchain_core.messages import BaseMessage
+from langchain_core.messages.base import TextAccessor
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import merge_configs, var_child_runnable_config
+from langgraph.constants import START
+from langgraph.errors import GraphBubbleUp, ParentCommand
+from langgraph.graph import StateGraph
+from langgraph.pregel import Pregel
+from langgraph.types import Overwrite
+
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray.agents._adapter import step_function
+from agentraft_ray.agents._agent_run import running_agent
+from agentraft_ray.agents._langgraph.graphs import (
+    UnrecordedNode,
+    check_unchanged,
+    graphs_within,
+    invoke_graph,
+)
+from agentraft_ray.agents._langgraph.run import GraphRun
+from agentraft_ray.agents._langgraph.updates import as_returned, as_update, is_root_state
+from agentraft_ray.agents._langgraph.values import Containers
+from agentraft_ray.agents._langgraph.visits import NodeArguments
+from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.pipeline._visit import STATE, NodeTask, find_node_task
+
+__all__ = ["Configure", "build_node_function"]
+
+Configure = Callable[[GraphRun, StepContext], Awaitable[tuple[RunnableConfig, Any]]]
+"""A function that returns the config and the runtime context for the context of a graph's step."""
+
+_Graph = Pregel[Any, Any, Any, Any]
+
+
+class _Box(TypedDict):
+    value: Any
+
+
+class _BoxedNode(UnrecordedNode):
+    """A node that calls the user's node, whose input and result need not fit any state."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    def invoke(self, *_: Any, **__: Any) -> NoReturn:
+        raise AssertionError("internal error: a checked node is always awaited")
+
+    async def ainvoke(self, input: Any, config: Any = None, **_: Any) -> Any:  # noqa: A002 - LangChain's name
+        state, metadata = input["value"]
+        config = {**config, "metadata": {**config["metadata"], **metadata}}
+        try:
+            return {"value": [await self._inner.ainvoke(state, config)]}
+        except ParentCommand as raised:  # It must not bypass the check.
+            return {"value": [as_returned(raised, config)]}
+
+
+def build_node_function(
+    outermost: _Graph,
+    graph: _Graph,
+    name: str,
+    key: str,
+    options: AgentOptions,
+    configure: Configure,
+    *,
+    takes_hint: bool,
+) -> StepFunction:
+    """Return the step function for the node `name` of `graph`, which is part of `outermost`."""
+    inner = graph.nodes[name].bound
+    alone = _isolate_node(outermost, graph, name)
+    returns = _build_update_type(outermost)
+    declared = OutputType.of_annotation(returns)
+
+    async def call_node(run: GraphRun, task: NodeTask, arguments: NodeArguments) -> Any:
+        state = run.codec.decode(task.inputs)[STATE]
+        metadata = run.codec.decode(arguments.metadata)
+        config, context = await configure(run, _as_graph_context(run, arguments))
+        # The input of a subgraph, and the argument of a `Send`, are not the state.
+        is_state = not isinstance(inner, Pregel) and isinstance(metadata["langgraph_path"][1], str)
+        containers = Containers(state if is_state else None, graph.channels)
+        with assigned(var_child_runnable_config, None):
+            final = await invoke_graph(alone, {"value": (state, metadata)}, config, context)
+        [result] = final["value"]
+        update = as_update(result, is_root=is_root_state(graph.channels))
+        stored = _copy_as_stored(run, key, declared, update)
+        check_unchanged(run, key, containers, result)
+        return stored
+
+    async def run_node(run: GraphRun) -> Any:
+        ctx = run.ctx
+        task = find_node_task(ctx.task)
+        if task is None:
+            run.reject(
+                f"The node {key!r} must run inside its graph, whose log has its input. Resume, "
+                "retry or fork the run of the graph."
+            )
+        ctx.spend(tokens=0)  # Many nodes call no model, so their cost is not unknown.
+        arguments = msgspec.msgpack.decode(task.visit.call, type=NodeArguments)
+        has_feedback = takes_hint and (ctx.attempt or ctx.hint or ctx.voters or ctx.sample)
+        if arguments.draft is None or has_feedback:
+            return await call_node(run, task, arguments)
+        return _copy_as_stored(run, key, declared, run.codec.decode(arguments.draft))
+
+    code = getattr(inner, "func", None) or getattr(inner, "afunc", None)
+    function = step_function(
+        running_agent(run_node, options, pauses=[GraphBubbleUp], kind=GraphRun),
+        f"the node {key!r}",
+        returns,
+        settings=lambda: {"node": (key, code, takes_hint)},
+    )
+    vars(function)["is_node"] = True
+    return function
+
+
+def _isolate_node(outermost: _Graph, graph: _Graph, name: str) -> Any:
+    """Return a graph that has only one node of another graph, with its policies."""
+    node = graph.nodes[name]
+    builder = StateGraph(_Box).add_node(name, _BoxedNode(node.bound), metadata=node.metadata)
+    alone = builder.add_edge(START, name).compile(store=graph.store or outermost.store)
+    policies = {"retry_policy": node.retry_policy or graph.retry_policy, "timeout": node.timeout}
+    alone.nodes[name] = alone.nodes[name].copy(policies)
+    alone.config = merge_configs(outermost.config, graph.config)
+    return alone
+
+
+def _build_update_type(outermost: _Graph) -> Any:
+    """Return a type that accepts any update, and names the classes in the graph's states."""
+    schemas = [schema for graph in graphs_within(outermost) for schema in graph.builder.schemas]
+    found = [kind for schema in schemas for kind in classes_within(schema, {})[0]]
+    classes = [kind for kind in found if not is_typed_dict(kind)]
+    return Union[(Any, BaseMessage, Document, TextAccessor, HumanAnswer, Overwrite, *classes)]
+
+
+def _as_graph_context(run: GraphRun, arguments: NodeArguments) -> StepContext:
+    """Return the context that ``context=`` and ``configurable=`` receive in the graph's step."""
+    task = run.ctx.task
+    inputs = {name: value for name, value in task.inputs.items() if name != STATE}
+    return dataclasses.replace(
+        run.ctx,
+        task=dataclasses.replace(task, inputs=inputs),
+        outputs=run.codec.decode(arguments.outputs),
+        run_id=task.parent,
+        step_name=arguments.step,
+    )
+
+
+def _copy_as_stored(run: GraphRun, key: str, declared: OutputType, update: Any) -> Any:
+    """Return a copy of an update, or fail the step if storing it would lose a class."""
+    try:
+        stored = declared.decode(declared.encode(update, "typed"))
+        is_kept = run.codec.encode(stored) == run.codec.encode(update)
+    except OutputNotEncodable as error:
+        run.reject(
+            f"The update of node {key!r} cannot be recorded: {error}. Keep clients and other "
+            "resources in context=."
+        )
+    if not is_kept:
+        run.reject(
+            f"The update of the checked node {key!r} must contain only classes that the state "
+            "declares. Name the class in the annotation of its field."
+        )
+    return stored

@@ -1,0 +1,266 @@
+"""The graph's side of checked nodes: it numbers their visits, and runs each as a child run."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+from langchain_core.runnables import RunnableConfig
+
+from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.nodes import find_latest_visit, node_name
+from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._worker.effects.node_call import NodeInputs, NodeResult, NodeSpec
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.agents._agent_run import AgentRun
+from agentraft_ray.agents._langgraph.updates import GeneratedValues, as_node_result, as_update
+from agentraft_ray.agents._recorded.calls import fail, label
+from agentraft_ray.agents._recorded.hints import describe_effects
+from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable, OutputRejected
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._visit import STATE, Visit
+
+__all__ = ["CheckedNode", "Draft", "NodeArguments", "Place", "Visits"]
+
+_METADATA = ("langgraph_step", "langgraph_path", "langgraph_triggers")
+_MAX_LISTED_NAMES = 20
+
+
+class CheckedNode(NamedTuple):
+    """A node that is listed in ``checks=``.
+
+    Attributes:
+        pipeline: The pipeline of its child runs.
+        acts: Whether the node runs in the graph's step, so that its child run only verifies.
+        has_handler: Whether the graph handles the node's errors.
+        is_root: Whether the state of its graph is a single value.
+    """
+
+    pipeline: Pipeline
+    acts: bool
+    has_handler: bool
+    is_root: bool
+
+
+class Draft(NamedTuple):
+    """The result of a node that has run in the graph's step."""
+
+    result: Any
+
+
+class NodeArguments(msgspec.Struct, frozen=True, array_like=True):
+    """The `Visit.call` of a node.
+
+    Attributes:
+        step: The name of the graph's step.
+        metadata: The encoded part of the node's config that describes its place in the graph.
+        outputs: The encoded outputs of the steps before the graph, if its options may read them.
+        draft: The encoded update of a `Draft`, or None.
+    """
+
+    step: str
+    metadata: bytes
+    outputs: bytes
+    draft: bytes | None
+
+
+class Place(NamedTuple):
+    """One visit of a node.
+
+    Attributes:
+        key: The node's name in ``checks=``, such as "research/grade".
+        name: The name of the visit, such as "research#1/grade#2[0]".
+        trail: The superstep and the visit in each graph, outermost first.
+    """
+
+    key: str = ""
+    name: str = ""
+    trail: tuple[tuple[int, str], ...] = ()
+
+    def precedes(self, other: Place) -> bool:
+        """Return True if `other` may have seen this visit's update. Timing plays no part."""
+        for own, others in zip(self.trail, other.trail, strict=False):
+            if own != others:
+                return own[0] < others[0]
+        return False
+
+    def inner_key(self, node: str) -> str:
+        """Return the key of a node of the graph at this place."""
+        return f"{self.key}/{node}" if self.key else node
+
+
+class Visits:
+    """The visits of checked nodes in one execution of a graph.
+
+    Args:
+        run: The execution.
+        nodes: The checked nodes, by key.
+        needs_outputs: Whether a node's context or config may depend on earlier steps.
+
+    Attributes:
+        graphs: The place of the graph that runs in a scope, unless a node's code has invoked it.
+        generated: The values that models have added to the state.
+    """
+
+    def __init__(
+        self, run: AgentRun, nodes: Mapping[str, CheckedNode], *, needs_outputs: bool
+    ) -> None:
+        self.graphs = {run.root: Place()}
+        self.generated = GeneratedValues()
+        self._run = run
+        self._nodes = nodes
+        self._needs_outputs = needs_outputs
+        self._supersteps: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        self._verified: list[Place] = []
+        self._repaired: dict[Place, bytes] = {}  # The digest of each new update.
+
+    def enter(self, graph: Place, node: str, superstep: int, path: Any) -> Place:
+        """Return the place of a node that starts. The tasks of one `Send` round share a number."""
+        supersteps = self._supersteps[graph.name, node]
+        supersteps.add(superstep)
+        index = f"[{path[1]}]" if isinstance(path[1], int) else ""
+        visit = f"{node}#{len(supersteps)}{index}"
+        name = f"{graph.name}/{visit}" if graph.name else visit
+        return Place(graph.inner_key(node), name, (*graph.trail, (superstep, visit)))
+
+    def find_node(self, place: Place) -> CheckedNode | None:
+        """Return the node at a place if it is checked."""
+        return self._nodes.get(place.key)
+
+    def without_limits(self, graph: Place, nodes: dict[str, Any]) -> dict[str, Any]:
+        """Return a graph's nodes without the retry policies and timeouts of their child runs."""
+        limited = {}
+        for name, node in nodes.items():
+            checked = self._nodes.get(graph.inner_key(name))
+            if checked and not checked.acts and (node.retry_policy or node.timeout):
+                limited[name] = node.copy({"retry_policy": None, "timeout": None})
+        return nodes | limited
+
+    def list_repairs(self, place: Place) -> list[bytes]:
+        """Return the digests of the earlier updates that were repaired.
+
+        They are part of a node's identity, so that it is not replayed after its input has changed.
+        """
+        return sorted(update for other, update in self._repaired.items() if other.precedes(place))
+
+    def has_started_here(self, scope: Scope) -> bool:
+        """Return True if a release that did not list a node has recorded calls of this visit."""
+        return scope.path in self._recorded_scopes
+
+    @cached_property
+    def _recorded_scopes(self) -> set[bytes]:
+        paths = {entry.path for entry in self._run.journal.replay.entries}
+        return paths | {outer for path in paths for outer in enclosing_paths(path)}
+
+    @cached_property
+    def _outputs(self) -> bytes:
+        return self._run.codec.encode(dict(self._run.ctx.outputs) if self._needs_outputs else {})
+
+    async def verify(
+        self, place: Place, scope: Scope, state: Any, config: RunnableConfig, draft: Draft | None
+    ) -> Any:
+        """Return a visit's verified result. Without a `draft`, the child run calls the node."""
+        journal = self._run.journal
+        node = self._nodes[place.key]
+        drafted = None if draft is None else as_update(draft.result, is_root=node.is_root)
+        notice = ""
+        if journal.has_earlier_effects and not (
+            node.acts or journal.execution.has_result(scope.path)
+        ):
+            notice = describe_effects(await journal.host.run(journal.history.read_earlier()))
+        spec = NodeSpec(
+            node.pipeline,
+            label(place.name),
+            takes_hint=not node.acts,
+            encode=lambda: self._encode(place, state, config, drafted, notice),
+            find_blamed=lambda name: find_latest_visit(name, self._list_earlier(place)),
+        )
+        try:
+            result: NodeResult = await journal.visit(scope, spec)
+        except CallFailed as failure:
+            await self._end_attempt(place, node, failure)
+            raise
+        if notice and await self._has_shown(result.run_id, notice):
+            await journal.host.run(journal.history.show_earlier())
+        self._verified.append(place)
+        if result.has_run_again or (drafted is not None and result.output != drafted):
+            self._repaired[place] = digest(self._run.codec.encode(result.output))
+        return as_node_result(result.output)
+
+    def _encode(
+        self, place: Place, state: Any, config: RunnableConfig, drafted: Any, notice: str
+    ) -> NodeInputs:
+        run = self._run
+        codec = run.codec
+        try:
+            inputs = codec.encode({**run.ctx.task.inputs, STATE: state})
+            draft = None if drafted is None else codec.encode(drafted)
+            outputs = self._outputs
+        except OutputNotEncodable as error:
+            problem = str(error).replace("output[", "inputs[", 1)
+            run.reject(
+                f"The input and update of the checked node {place.key!r} must be storable: "
+                f"{problem}. Keep clients and other resources in context=."
+            )
+        if len(inputs) > (limit := run.journal.execution.limits.max_payload_bytes):
+            run.reject(
+                f"The input of the checked node {place.key!r} must be at most {limit:,} bytes "
+                f"with the task's inputs, got {len(inputs):,}. Raise Limits.max_payload_bytes, or "
+                "keep large values outside the state."
+            )
+        metadata = codec.encode({name: config["metadata"][name] for name in _METADATA})
+        arguments = NodeArguments(run.ctx.step_name, metadata, outputs, draft)
+        visit = Visit(self.generated.texts, notice, msgspec.msgpack.encode(arguments))
+        identity = digest_of_parts(inputs, outputs, draft or b"")
+        return NodeInputs(inputs, msgspec.msgpack.encode(visit), identity)
+
+    async def _has_shown(self, run_id: str, notice: str) -> bool:
+        """Return True if a model in a node's child run has received a message."""
+        journal = self._run.journal
+        records = await journal.host.run(
+            journal.execution.use_logs(lambda logs: logs.records(run_id))
+        )
+        calls = (record.details for record, _ in records if isinstance(record, CallRecorded))
+        requests = (call.arguments.data for call in calls if call and call.arguments)
+        return any(notice.encode() in request for request in requests if request)
+
+    def _list_earlier(self, place: Place) -> list[str]:
+        earlier = [other for other in self._verified if other.precedes(place)]
+        return [label(other.name) for other in sorted(earlier, key=lambda other: other.trail)]
+
+    async def _end_attempt(self, place: Place, node: CheckedNode, failure: CallFailed) -> None:
+        """End the step for a visit that has failed, unless the graph has a handler for that.
+
+        The error is not raised in the graph, whose retry policies would request the visit again.
+        """
+        cause = failure.__cause__
+        if isinstance(cause, OutputRejected) and cause.blame:
+            await self._blame(place, cause)
+        if not node.has_handler:
+            await fail(self._run.journal, failure)
+
+    async def _blame(self, accuser: Place, finding: OutputRejected) -> NoReturn:
+        run = self._run
+        earlier = self._list_earlier(accuser)
+        blamed = find_latest_visit(finding.blame or "", earlier)
+        if blamed is None:
+            names = [*dict.fromkeys(map(node_name, earlier))][-_MAX_LISTED_NAMES:]
+            problem = (
+                f"The blame of node {accuser.key!r} must name an earlier node that is listed in "
+                f"checks=, got {finding.blame!r}. Valid names: {', '.join(names) or 'none'}. The "
+                f"finding was: {finding.hint}"
+            )
+            await fail(run.journal, NonRetryableError(problem))
+        check = finding.fields.get("verifier")
+        source = f"node {accuser.name} ({check})" if check else f"node {accuser.name}"
+        rejection = OutputRejected(
+            f"{source}: {finding.hint}",
+            hint=finding.hint,
+            blame=f"{run.ctx.step_name}/{blamed}",
+            error_type=finding.error_type,
+        )
+        await fail(run.journal, rejection)
