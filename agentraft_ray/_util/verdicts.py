@@ -21,6 +21,7 @@ from agentraft_ray.taxonomy import (
 __all__ = [
     "COULD_NOT_RUN",
     "DOUBT",
+    "RULES",
     "describe_findings",
     "finding_for_model",
     "finding_id",
@@ -33,6 +34,8 @@ __all__ = [
 COULD_NOT_RUN = "could not run"
 DOUBT = "doubt"
 """The kind of finding of a rejection or abstention that is not retryable."""
+RULES = "rules-l1"
+"""The name of `RulesVerifier` in verdicts."""
 _PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
 # The prefixes of a step's own verifier, of a later step, and of panels with default names.
 _COMPOSITION = re.compile(r"(?<![^+:(])(?:(?:step|blame|all-of|quorum):)+")
@@ -79,6 +82,9 @@ def merge_verdicts(
     """
     kind = kind or min((it.kind for it in verdicts), key=_PRECEDENCE.index)
     deciding = [it for it in verdicts if it.kind is kind]
+    if kind is VerdictKind.REJECT and any(it.blame for it in deciding):
+        # The built-in rules see only the symptom, such as an error object, and never blame.
+        deciding = [it for it in deciding if it.blame or plain_name(it.verifier) != RULES]
     # Only one step receives the hints, so a finding about the output itself takes precedence.
     blame = deciding[0].blame if all(it.blame for it in deciding) else None
     if kind is not VerdictKind.PASS:

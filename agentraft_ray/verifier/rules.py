@@ -13,6 +13,7 @@ from functools import cached_property
 from itertools import chain
 from typing import Any, NamedTuple
 
+from agentraft_ray._util.verdicts import RULES
 from agentraft_ray._values.content import leaves, parse_if_json, pieces, render, texts_in
 from agentraft_ray._values.quoting import escape_path, evidence_line, quote_value
 from agentraft_ray.errors import InvalidConfig
@@ -515,7 +516,7 @@ class RulesVerifier(Verifier):
     @settable
     def name(self) -> str:
         """The verifier's name in verdicts."""
-        return "rules-l1"
+        return RULES
 
     @property
     def identity(self) -> str:

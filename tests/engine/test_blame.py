@@ -305,6 +305,17 @@ async def test_rejection_without_blame_comes_first(ledger: Ledger, is_list: bool
     assert ledger.hints == {"read": [None, HINT], "total": [None, "Write neatly.", None]}
 
 
+@pytest.mark.parametrize("symptom", [{"error": "no such column"}, [], "Error: no such column"])
+@pytest.mark.parametrize("is_list", [False, True])
+async def test_rules_yield_to_a_blame(ledger: Ledger, symptom: Any, is_list: bool) -> None:
+    def total(ctx: StepContext) -> Any:
+        return "70" if ctx.outputs["read"] == "right" else symptom
+
+    step = Step("total", total, verifier=[RulesVerifier(), adds_up] if is_list else adds_up)
+    assert (await ledger.run(ledger.step("read", "x", "right"), step)).output == "70"
+    assert ledger.hints["read"] == [None, HINT]
+
+
 @pytest.mark.parametrize(
     ("name", "options"), [("book", {"goal": "Edited"}), ("post", {})], ids=["edited", "renamed"]
 )
