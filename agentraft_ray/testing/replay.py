@@ -26,7 +26,7 @@ class ReplayedRun:
     Attributes:
         result: The final result.
         calls: The names of the calls whose outcomes were recorded, in order. A replayed call is not
-            recorded again.
+            recorded again. A child run has the name of its pipeline, and then any "/name".
     """
 
     result: RunResult
@@ -299,7 +299,15 @@ def _finished_call_names(records: list[CallRecorded]) -> list[str]:
     Those reads are not delivered to the step, and run again in each check.
     """
     return [
-        record.name
+        _name_in_every_run(record)
         for record in records
         if record.stage == "ended" and (record.is_delivered or record.kind != "call")
     ]
+
+
+def _name_in_every_run(record: CallRecorded) -> str:
+    """Return a call's name. The id of a child that runs again contains a log position."""
+    if record.child is None:
+        return record.name
+    suffix = f"/{record.child.name}" if record.child.is_named else ""
+    return record.public_name + suffix

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Limits, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, OutputRejected
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.testing._crashes import MakeCoordinator
@@ -226,3 +226,21 @@ async def test_rejected_output_is_not_approved() -> None:
     )
     with pytest.raises(AssertionError, match="must succeed"):
         await check_replay(lambda store: wrap(step, store=store), TASK)
+
+
+async def test_blamed_child_is_no_difference() -> None:
+    async def read(ctx: StepContext) -> str:
+        return await ctx.call(str, "right" if ctx.hint else "wrong", name="page")
+
+    child = Step("read", read)
+
+    async def read_all(ctx: StepContext) -> list[str]:
+        return [await ctx.run(child, {"page": page}, name=page) for page in "ab"]
+
+    def add_up(ctx: StepContext) -> str:
+        if ctx.outputs["step0"][1] != "right":
+            raise OutputRejected("Read it again.", blame="step0/b")
+        return "done"
+
+    run = await check_replay(coordinator_for(read_all, add_up), TASK)
+    assert [name for name in run.calls if name != "page"] == ["read/a", "read/b", "read/b"]
