@@ -95,6 +95,8 @@ CORRECTION_HINTS: dict[ErrorType, str] = {
 
 REJECTION_NOTICE = "An earlier answer was rejected."
 """The beginning of the message that gives a hint to an agent."""
+REPETITION_NOTICE = "The work that you are part of is being repeated."
+"""The beginning of that message for a model whose own answer may have been right."""
 
 
 def hint_for(error_type: ErrorType) -> str | None:

@@ -10,7 +10,13 @@ from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict, describe_for_log
-from agentraft_ray.errors import ActionBlocked, AgentRaftError, OutputNotEncodable, OutputRejected
+from agentraft_ray.errors import (
+    ActionBlocked,
+    AgentRaftError,
+    CallFailed,
+    OutputNotEncodable,
+    OutputRejected,
+)
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 
 # The errors of json, pydantic, msgspec, jsonschema, PyYAML, xml and LangChain's parsers.
@@ -26,6 +32,8 @@ _PARSER_ERRORS = frozenset(
 )
 # The errors of `int(reply)`, `data["city"]`, `reply.split(":")[1]` and `ast.literal_eval`.
 _CONVERSION_ERRORS = (ValueError, LookupError, SyntaxError)
+MALFORMED = "The output does not have the required form."
+"""The beginning of the hint after a parse error."""
 _NO_OUTPUT = encode_output(None)
 
 
@@ -36,7 +44,7 @@ def rejection_in(
 
     Args:
         error: The exception of a step.
-        reply: The encoded result of the step's latest call, if a model generated it.
+        reply: The encoded reply of a model, if no other call lies between it and the exception.
         has_generated: Whether the exception follows a model call, recorded or not.
     """
     causes = list(explicit_causes(error))
@@ -55,7 +63,7 @@ def rejection_in(
     if found is None:
         return None
     # Grounding recognizes the first words, so the quoted values do not become sources.
-    hint = f"The output does not have the required form. {brief(found, MAX_HINT_CHARS)}"
+    hint = f"{MALFORMED} {brief(found, MAX_HINT_CHARS)}"
     output = _NO_OUTPUT if reply is None else _encode_if_possible(decode_output(reply))
     return output, _verdict(ErrorType.FORMAT, hint, describe_for_log(error))
 
@@ -69,10 +77,12 @@ def _parse_error(causes: Sequence[BaseException], *, follows_reply: bool) -> Bas
     for cause in causes:
         if not _PARSER_ERRORS.isdisjoint(kind.__name__ for kind in type(cause).__mro__):
             return cause
-    is_conversion = isinstance(causes[0], _CONVERSION_ERRORS) and not any(
-        isinstance(cause, AgentRaftError) for cause in causes
+    # `ctx.call` wraps the exception of a function that calls a model and parses its reply.
+    raised = [cause for cause in causes if type(cause) is not CallFailed] or causes
+    is_conversion = isinstance(raised[0], _CONVERSION_ERRORS) and not any(
+        isinstance(cause, AgentRaftError) for cause in raised
     )
-    return causes[0] if follows_reply and is_conversion else None
+    return raised[0] if follows_reply and is_conversion else None
 
 
 def _verdict(

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from agentraft_ray._values.content import leaves, parse_if_json
-from agentraft_ray.taxonomy import REJECTION_NOTICE
+from agentraft_ray.taxonomy import REJECTION_NOTICE, REPETITION_NOTICE
 from agentraft_ray.trace import TracedCall
 
 __all__ = [
@@ -35,7 +35,7 @@ SUSPECT_SENTENCE = "Check this sentence against the sources:"
 # A retry receives the hint as a separate message or inside its own prompt. The values that the hint
 # quotes must not become sources.
 _HINT = re.compile(
-    rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
+    rf"(?s:(?:{re.escape(REJECTION_NOTICE)}|{re.escape(REPETITION_NOTICE)}).*)"
     rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
     r"|The output does not have the required).*",
     re.IGNORECASE,

@@ -36,6 +36,7 @@ from agentraft_ray import (
     recorded,
     wrap,
 )
+from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import GroundingVerifier
 
@@ -335,3 +336,113 @@ async def test_judge_holds_a_graph_to_the_prompt_of_its_writer(desk: Desk) -> No
     [prompt] = desk.bodies("judge")
     assert "MUST FOLLOW\\n| Write a report." in prompt
     assert "not a rule for the output)\\n| Reply in one word." in prompt
+
+
+def make_graph_of(*nodes: Callable[[Any], Any], **options: Any) -> Any:
+    graph = StateGraph(State).add_sequence(nodes).add_edge(START, nodes[0].__name__)
+    return agents.langgraph(graph.compile(), **{"output": "text", **options})
+
+
+@pytest.mark.parametrize("has_system", [False, True])
+@pytest.mark.parametrize("is_last", [False, True])
+@pytest.mark.parametrize("output", ["text", lambda state: f"Report: {state['text']}"])
+async def test_only_the_author_is_told_that_its_answer_was_rejected(
+    desk: Desk, has_system: bool, is_last: bool, output: Any
+) -> None:
+    async def write(state: State) -> State:
+        messages = [("system", "Write a report.")] * has_system + [("user", "Go")]
+        return {"text": (await ChatOpenAI(model="m").ainvoke(messages)).text}
+
+    async def label(state: State) -> State:
+        messages = [("system", "Label a chart.")] * has_system + [("user", "Sales")]
+        await ChatOpenAI(model="critic").ainvoke(messages)
+        return {}
+
+    nodes = (label, write) if is_last else (write, label)
+    assert (await desk.run(make_graph_of(*nodes, output=output))).success
+    assert desk.quotes == [False, output == "text"]
+    retry = desk.bodies("critic")[1]
+    assert HINT in retry
+    assert not any(text in retry for text in (DRAFT, "Approved.", "rejected"))
+
+
+async def test_note_quotes_a_reply_that_is_part_of_the_output(desk: Desk) -> None:
+    async def write(state: State) -> State:
+        return {"text": "Report: " + (await ChatOpenAI(model="m").ainvoke("Go")).text}
+
+    async def label(state: State) -> State:
+        await ChatOpenAI(model="critic").ainvoke("Sales")
+        return {}
+
+    async with desk.wrap(make_graph_of(write, label), needs_approval=True) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.reject("r", "report", note=HINT, by="ann")
+        await coordinator.resume("r")
+    assert desk.quotes == [False, True]
+    assert "Approved." not in desk.bodies("critic")[1]
+
+
+async def test_hint_for_another_node_is_no_source(desk: Desk) -> None:
+    async def write(state: State) -> State:
+        return {"text": "Report: " + (await ChatOpenAI(model="m").ainvoke("Go")).text}
+
+    async def label(state: State) -> State:
+        await ChatOpenAI(model="critic").ainvoke("Sales")
+        return {}
+
+    answers = iter(["Sales were 7,412.", "Sales were 7,412 in all.", "Sales are unknown."])
+    desk.answer = lambda _: next(answers)
+    result = await desk.run(make_graph_of(write, label), verifier=GroundingVerifier())
+    assert result.output == "Report: Sales are unknown."
+
+
+async def ask_for_chart(state: Any = None) -> State:
+    return {"text": (await ChatOpenAI(model="m").ainvoke("Choose a chart.")).text}
+
+
+def parse_chart(state: State) -> State:
+    return {"text": state["text"].split(": ")[1]}
+
+
+async def choose_chart(state: Any = None) -> State:
+    return parse_chart(await ask_for_chart())
+
+
+async def choose_in_call(ctx: StepContext) -> str:
+    return (await ctx.call(choose_chart))["text"]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: make_graph_of(choose_chart),
+        lambda: make_graph_of(ask_for_chart, parse_chart),
+        lambda: recorded(choose_in_call),
+    ],
+    ids=["same node", "next node", "ctx.call"],
+)
+async def test_parse_error_inside_a_call_is_a_rejection(desk: Desk, make: Any) -> None:
+    desk.answer = lambda body: "Chart: bar" if "required form" in body else "I suggest bars."
+    result = await desk.run(make(), verifier=None)
+    assert (result.output, result.steps[0].attempts) == ("bar", 2)
+
+    def make_coordinator(store: Any) -> Coordinator:
+        return wrap(Step("report", make()), store=store, verifier=RulesVerifier())
+
+    await check_replay(make_coordinator, TASK)
+
+
+async def test_error_of_a_tool_is_no_parse_error(desk: Desk) -> None:
+    errors = [KeyError("stock")]
+
+    def look_up() -> str:
+        if errors:
+            raise errors.pop()
+        return "In stock."
+
+    async def answer(state: State) -> State:
+        await ask_for_chart()
+        return {"text": await agents.current_step().call(look_up, name="look_up")}
+
+    assert (await desk.run(make_graph_of(answer), verifier=None)).output == "In stock."
+    assert len(desk.bodies()) == 1

@@ -39,6 +39,7 @@ class Scope:
         is_generated: Whether this node is a model call, contains one, or has spent tokens.
         cost: The usage of this call, excluding the traced calls inside it, or None if this node is
             not in the trace.
+        reply: The encoded text of the latest model call inside this node, or None.
     """
 
     __slots__ = (
@@ -58,6 +59,7 @@ class Scope:
         "is_pinned",
         "is_sequential",
         "path",
+        "reply",
     )
 
     def __init__(self, path: bytes = b"", parent: Scope | None = None) -> None:
@@ -74,6 +76,7 @@ class Scope:
         self._open_calls = 0
         self.is_generated = False
         self.cost: Cost | None = None
+        self.reply: bytes | None = None
         self._key = b""
         self._ordinal = 0
         self._counts: dict[bytes, int] = {}

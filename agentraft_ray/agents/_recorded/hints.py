@@ -2,18 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
 
+from agentraft_ray._prompts.retries import describe_rejection
+from agentraft_ray._protocol.messages import RejectedDraft
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.annotations import parts_of
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.content import texts_in
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.readable import as_json
+from agentraft_ray._worker.rejections import MALFORMED
 from agentraft_ray._worker.step_journal import StepJournal
+from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part
 from agentraft_ray.checkpoint._log.traces import traced_call
+from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import REPETITION_NOTICE
 
 _MAX_RECEIPT_CHARS = 2_000
+
+
+class Speaker(NamedTuple):
+    """The sender of a model request.
+
+    Attributes:
+        agent: The name of the framework's agent or node, or "".
+        system_id: The `TracedCall.system_id` of the request.
+        request: The `RecordedPrompt.identity` of the request.
+        is_in_node: Whether the request is made by a graph's node, whose reply may be intermediate.
+    """
+
+    agent: str
+    system_id: str
+    request: bytes
+    is_in_node: bool
+
+
+class _Reply(NamedTuple):
+    text: str
+    agent: str
+    system_id: str
+    request: bytes
+    conversation: bytes
 
 
 async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
@@ -22,26 +59,91 @@ async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
     return [record for record in records if record.arguments.startswith(OPENING)]
 
 
-async def find_rejected_reply(journal: StepJournal, system_id: str) -> str | None:
-    """Return the reply behind `Replay.draft` for a request with the given system prompts, or None.
+async def describe_feedback(
+    journal: StepJournal, speaker: Speaker, hint: str, noted: str | None
+) -> str:
+    """Return the message that gives a rejection's hint to one of the step's models.
 
-    The last reply in a graph may be that of a critic. A reply that equals the output is therefore
-    preferred, and then the last reply under the same system prompts.
+    Only the author of the output is told that its answer was rejected. Any other model may have
+    caused the error or not, so it receives the hint alone.
+
+    Args:
+        journal: The step's journal.
+        speaker: The request that receives the message.
+        hint: The hint of the rejection.
+        noted: The output that a reviewer's note is about, for a run that lacks the replies.
     """
-    if (draft := journal.replay.draft) is None:
-        return None
-    replies = {}
-    for record in await journal.records_at(draft.calls):
-        if record.details is None or not record.details.conversation:
-            continue
-        call = traced_call(record, 0, is_repeat=False)
-        if call.result is not None:
-            # A framework receives a typed output as the arguments of a tool.
-            arguments = [as_json(it["arguments"]) for it in call.result["tool_calls"]]
-            text = "\n".join(filter(None, [call.result["content"], *arguments]))
-            is_output = digest(encode_output(text)) == draft.digest
-            replies[is_output, call.system_id == system_id] = text
-    return replies[max(replies)] if replies else None
+    draft = journal.replay.draft
+    records = await journal.records_at(draft.calls if draft else journal.replay.rejected_calls)
+    replies = [_read_reply(it) for it in records if it.details and it.details.conversation]
+    if not replies:
+        return describe_rejection(hint, noted)
+    ctx = journal.host.ctx
+    authors = [reply for reply in replies if draft and _is_in_output(reply.text, draft, ctx)]
+    is_last_the_output = (
+        not speaker.is_in_node
+        or hint.startswith(MALFORMED)
+        or len({(reply.agent, reply.system_id) for reply in replies}) == 1
+    )
+    if not authors and is_last_the_output:
+        authors = replies[-1:]
+    # An agent that has handed over still answers for the whole output.
+    own = _narrow(replies, speaker) if speaker.is_in_node else replies
+    if written := [reply for reply in authors if reply in own]:
+        return describe_rejection(hint, (written[-1].text or noted) if draft else None)
+    return (
+        f"{REPETITION_NOTICE} Your part may have been right, so follow this remark on the final "
+        f"result only if it concerns your part: {hint}"
+    )
+
+
+def _read_reply(record: CallRecorded) -> _Reply:
+    details = record.details
+    assert details is not None
+    call = traced_call(record, 0, is_repeat=False)
+    result = call.result or {"content": "", "tool_calls": []}
+    # A framework receives a typed output as the arguments of a tool.
+    arguments = [as_json(it["arguments"]) for it in result["tool_calls"]]
+    text = "\n".join(filter(None, [result["content"], *arguments]))
+    return _Reply(text, details.agent, call.system_id, record.arguments, details.conversation)
+
+
+def _is_in_output(text: str, draft: RejectedDraft, ctx: StepContext) -> bool:
+    """Return True if a reply is the output. Unless a reviewer saw it, only its digest is known."""
+    assert isinstance(ctx.host, RunningStep)
+    declared = ctx.host.output_type
+    for form in _forms_of_reply(text, declared):
+        with suppress(OutputNotEncodable):
+            if digest(declared.encode(form)) == draft.digest:
+                return True
+    if not text.strip() or draft.output is None or draft.output.data is None:
+        return False
+    return any(text.strip() in part for part in texts_in(decode_output(draft.output.data)))
+
+
+def _forms_of_reply(text: str, declared: OutputType) -> Iterator[object]:
+    """Yield the values to which step code commonly converts a reply."""
+    yield from (text, text.strip())
+    for kind in parts_of(declared.annotation):
+        if isinstance(kind, type) and kind.__base__ is str:  # LangChain's type of `message.text`.
+            yield str.__new__(kind, text)
+    try:
+        data = json.loads(text)
+    except (ValueError, RecursionError):
+        return
+    yield data
+    for kind in declared.classes if isinstance(data, dict) else ():
+        with suppress(OutputMismatch):
+            yield OutputType.of_annotation(kind).validate(data, "")
+
+
+def _narrow(replies: list[_Reply], speaker: Speaker) -> list[_Reply]:
+    """Return the earlier replies of a graph's node. Its prompts may have changed since."""
+    own = [reply for reply in replies if reply.agent == speaker.agent]
+    own = [reply for reply in own if reply.system_id == speaker.system_id] or own
+    # A loop or a `Send` gives one node several conversations.
+    same = {reply.conversation for reply in own if reply.request.endswith(speaker.request)}
+    return [reply for reply in own if reply.conversation in same] or own
 
 
 def is_one_conversation(openings: Sequence[CallRecorded]) -> bool:
