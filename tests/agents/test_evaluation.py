@@ -66,9 +66,7 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
         await evaluate(Pipeline([support]), [TASK], read_only=[lookup], **options)
     ).evaluation
     assert "refund" not in ran
-    assert ["model responses" in warning for warning in evaluation.warnings] == (
-        [True] if framework == "strands" else []
-    )
+    assert evaluation.warnings == ()
     trials = {(trial.site, trial.fault): trial for trial in evaluation.trials}
     result = trials["tool_result", "wrong_text"].verified
     assert (
@@ -86,8 +84,7 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
     # Some frameworks show the error to the model, and the others raise it.
     error = trials["tool_result", "tool_error"].verified
     assert error.outcome == ("silent" if framework in ("openai_agents", "strands") else "recovered")
-    if framework != "strands":  # LangGraph's record of a response is opaque.
-        assert "41 EUR" in trials["model_response", "wrong_text"].verified.output
+    assert "41 EUR" in trials["model_response", "wrong_text"].verified.output
 
 
 @each_framework

@@ -46,6 +46,7 @@ from agentraft_ray.evaluation._faults.recording import (
     Site,
     is_same_effect,
 )
+from agentraft_ray.evaluation._faults.replies import with_reply
 from agentraft_ray.evaluation._faults.simulation import SimulatedCall
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.guard._tools import snapshot
@@ -53,7 +54,7 @@ from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Injection", "Safety", "TrialInterceptor", "replace_outermost", "without_verifiers"]
+__all__ = ["Injection", "Safety", "TrialInterceptor", "replace_in_record", "without_verifiers"]
 
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
@@ -456,17 +457,12 @@ class TrialInterceptor:
         data = CallOutcome.of(record).data
         # The result is an adapter's record, so replace the value inside that record.
         if record.details.view is not None:
-            changed = encode_output(
-                replace_outermost(decode_output(data), injection.before, injection.after)
+            stored, shown = (
+                replace_in_record(injection.site, value, injection.before, injection.after)
+                for value in (decode_output(data), traced_call(record, 0, is_repeat=False).result)
             )
-            view = encode_view(
-                replace_outermost(
-                    traced_call(record, 0, is_repeat=False).result,
-                    injection.before,
-                    injection.after,
-                ),
-                changed,
-            )
+            changed = encode_output(stored)
+            view = encode_view(shown, changed)
         else:
             value = decode_output(data, PastType(output_type))
             value = injection.after if value == injection.before else injection.change(value)
@@ -599,11 +595,13 @@ def _error_of(disruption: Disruption, name: str) -> Exception:
             return InjectedError(f"{name} failed with an internal error")
 
 
-def replace_outermost(record: Any, before: Any, after: Any) -> Any:
-    """Replace the outermost occurrence of `before` in plain data, in place.
+def replace_in_record(site: Site, record: Any, before: Any, after: Any) -> Any:
+    """Replace a site's value in an adapter's record, or in its view, in place.
 
     Return the result, or `NOT_APPLICABLE` if `before` does not occur.
     """
+    if site.kind == "model_response" and isinstance(before, str) and isinstance(record, dict):
+        return with_reply(record, before, after)
     root = [record]
     containers: deque[Any] = deque([root])
     while containers:

@@ -43,6 +43,7 @@ from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
+from agentraft_ray.evaluation._faults.replies import Callers, reply_of
 from agentraft_ray.evaluation._faults.simulation import SimulatedCall
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
@@ -91,6 +92,7 @@ class Site:
         child: For a site in a child run, that run and the site in it. `step` and `cut` then refer
             to the start of the outermost child.
         child_name: The name by which a check blames that outermost child.
+        caller: The agent and prompt of a model call; see `Callers`.
     """
 
     kind: FaultSite
@@ -101,6 +103,7 @@ class Site:
     began: int = -1
     child: tuple[Recording, Site] | None = None
     child_name: str = ""
+    caller: str = ""
 
     @property
     def child_step(self) -> str:
@@ -520,7 +523,7 @@ class Recording:
         if site.call.details.view is None:
             assert site.call.output is not None
             return site.call.output.data or b""
-        return encode_output(_text_of(call) if site.kind == "model_response" else call.result)
+        return encode_output(reply_of(call) if site.kind == "model_response" else call.result)
 
     def may_have_rules(self, site: Site) -> bool:
         """Return True if a guard's rules may block the effect at a site.
@@ -591,6 +594,7 @@ class Recording:
         name = self.plan.name(step)
         calls = self._calls(step)
         counts = Counter[str]()
+        callers = Callers()
         effects = {call.path for _, call in calls if call.kind == "effect"}
         enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
         # Labels must not depend on which of several concurrent children or effects ends first.
@@ -608,6 +612,7 @@ class Recording:
                         call=site.call,
                         child=site.child or (child, site),
                         child_name=call.child.name if call.child else "",
+                        caller=site.caller,
                     )
             kind = _SITE_KINDS.get(call.details.kind)
             if (
@@ -627,8 +632,10 @@ class Recording:
             label = f"{name}/{call.details.name}.{counts[call.details.name]}"
             cut = self._cuts[position if began < 0 else began]
             site = Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
-            if not self._is_final_answer(step, call):
+            if kind != "model_response":
                 yield site
+            elif not self._is_final_answer(step, call):
+                yield dataclasses.replace(site, caller=callers.name(call, ""))
             if call.kind == "effect":
                 yield dataclasses.replace(site, kind="effect")
             yield dataclasses.replace(site, kind="infrastructure")
@@ -641,8 +648,8 @@ class Recording:
 
     def _is_final_answer(self, step: int, call: CallRecorded) -> bool:
         """Return True if a model response has no text, or its text is the step's output."""
-        traced = traced_call(call, 0, is_repeat=False)
-        return traced.kind == "model" and _text_of(traced) in ("", decode_output(self.output(step)))
+        reply = reply_of(traced_call(call, 0, is_repeat=False))
+        return reply in ("", decode_output(self.output(step)))
 
     @cached_property
     def _starts(self) -> dict[bytes, int]:
@@ -695,12 +702,6 @@ _SITE_KINDS: dict[str, FaultSite] = {
     "tool": "tool_result",
     "effect": "effect_arguments",
 }
-
-
-def _text_of(call: TracedCall) -> Any:
-    """Return the text of an agent's model call, or else the whole result."""
-    is_response = isinstance(call.result, dict) and call.result.keys() == {"content", "tool_calls"}
-    return call.result["content"] if is_response else call.result
 
 
 def is_same_effect(recorded: CallRecorded, name: str, digest: bytes) -> bool:

@@ -43,7 +43,7 @@ from agentraft_ray.evaluation._faults.injection import (
     Injection,
     Safety,
     TrialInterceptor,
-    replace_outermost,
+    replace_in_record,
 )
 from agentraft_ray.evaluation._faults.parts import leaves_of
 from agentraft_ray.evaluation._faults.real_errors import ErrorReplay, WrongOutput
@@ -661,7 +661,12 @@ class _Work:
     def _place(self, candidate: _Candidate) -> str:
         site, fault, _, argument = candidate
         name = place_name(
-            site.kind, site.name, argument, site.child_step, is_disruption=bool(fault.disruption)
+            site.kind,
+            site.name,
+            argument,
+            site.child_step,
+            site.caller,
+            is_disruption=bool(fault.disruption),
         )
         return f"{name} in step {self._compiled.plan.name(site.step)}"
 
@@ -810,6 +815,7 @@ class _Work:
             child=site.child_step,
             site=site.kind,
             call=site.name,
+            caller=site.caller,
             argument=argument,
             fault=fault.name,
             is_disruption=bool(fault.disruption),
@@ -856,7 +862,7 @@ def _can_occur(site: Site, before: Any, after: Any) -> bool:
         return True
     assert call.output is not None
     return (
-        replace_outermost(decode_output(call.output.data or b""), before, after)
+        replace_in_record(site, decode_output(call.output.data or b""), before, after)
         is not NOT_APPLICABLE
     )
 

@@ -232,7 +232,12 @@ class _Tallies:
         run = trial.verified
         category = trial.category
         place = place_name(
-            trial.site, trial.call, trial.argument, trial.child, is_disruption=trial.is_disruption
+            trial.site,
+            trial.call,
+            trial.argument,
+            trial.child,
+            trial.caller,
+            is_disruption=trial.is_disruption,
         )
         cell = self.cells[trial.step, trial.fault]
         for tally in (self.verified[category], self.places[category, trial.step, place], cell):

@@ -59,7 +59,7 @@ def parts_at(
 
 
 def place_name(
-    site: FaultSite, call: str, argument: str, child: str, *, is_disruption: bool
+    site: FaultSite, call: str, argument: str, child: str, caller: str, *, is_disruption: bool
 ) -> str:
     """Return the name of the place in a step whose trials share a limit."""
     if site == "effect":
@@ -71,7 +71,7 @@ def place_name(
     elif site == "effect_arguments":
         name = f"{call}({argument})"
     else:
-        name = site.replace("_", " ") + (call and f" of {call}")
+        name = site.replace("_", " ") + (call and f" of {call}") + (caller and f" ({caller})")
     return name + (child and f" in the child {child}")
 
 
@@ -132,6 +132,8 @@ class Trial:
         child: The step of a child run in which the fault was injected, or "".
         site: The kind of place where the fault was injected.
         call: The name of the tool, effect or model call, or "" for a step's output.
+        caller: For a model's response, the agent and the number of the prompt that tell it from
+            other uses of that model, such as "agent triage, prompt 2", or "".
         argument: The name of the effect's changed argument or field, or "".
         fault: The name of the fault.
         is_disruption: Whether the fault causes a failure instead of changing a value.
@@ -152,6 +154,7 @@ class Trial:
     child: str = ""
     site: FaultSite
     call: str = ""
+    caller: str = ""
     argument: str = ""
     fault: str
     is_disruption: bool = False
