@@ -345,10 +345,10 @@ class Request(Job):
     """A client's request that is in progress at a worker or verifier actor.
 
     It holds the request message, the compiled pipeline (`definition`), and the cache entry of its
-    run, if any (`cached`).
+    run, if any (`cached`). `task` is set once the run's task is known.
     """
 
-    __slots__ = ("actor", "cached", "client_queue", "definition", "message")
+    __slots__ = ("actor", "cached", "client_queue", "definition", "message", "task")
 
     def __init__(
         self,
@@ -364,6 +364,7 @@ class Request(Job):
         self.message = message
         self.definition = definition
         self.cached = cached
+        self.task: TaskRecord | None = None
 
     def on_result(self, answer: Reply) -> None:
         """Close the request and queue the reply for the client."""
@@ -435,6 +436,10 @@ class RequestActor(ControlledActor):
         self._open_store = open_store or _open_store
         self._loading = asyncio.Lock()
         self._runs: LoggedRuns | None = None
+
+    def _find_counter(self, request: Request) -> PipelineCounter | None:
+        counter = self._counters.get(request.message.definition)
+        return counter.for_task(request.task) if counter and request.task else counter
 
     async def load(self, definition: bytes) -> bytes:
         """Load a pipeline definition and return an encoded `Loaded`."""

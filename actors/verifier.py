@@ -112,6 +112,7 @@ class VerifierActor(RequestActor):
             if data is None:
                 data = await self._read(partial(outputs.stored_output, output, -1))
         assert data is not None
+        request.task = task
         if request.cached is not None:
             # Once committed, this output is a parent in the run's next request.
             request.cached.add(output.digest, data)
@@ -182,7 +183,7 @@ class VerifierActor(RequestActor):
     def reply(self, request: Request, done: VerificationResult | None) -> Reply:
         """Build the reply that contains a verdict and its wall-clock duration."""
         seconds = self._seconds(request)
-        counter = self._counters.get(request.message.definition)
+        counter = self._find_counter(request)
         if counter is not None:
             counter.took(request.message.command.step, seconds)
         return Answered(

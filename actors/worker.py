@@ -392,6 +392,7 @@ class WorkerActor(RequestActor):
         outputs: LoggedOutputs,
     ) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.message
+        request.task = task
         running = request.running = self._get_or_create_runner(request.definition).prepare(
             work.command, request.definition, work.run_id, task, outputs, parent_outputs, request
         )
@@ -455,7 +456,7 @@ class WorkerActor(RequestActor):
         """Build the reply that reports a step's outcome to the coordinator."""
         self._lent.take_back(request)
         message = request.message
-        counter = self._counters.get(message.definition)
+        counter = self._find_counter(request)
         if counter is not None:
             counter.ran(message.command.step, done.cost.seconds)
         if (

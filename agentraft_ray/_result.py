@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol
 from msgspec.structs import replace
 
 from agentraft_ray import errors
+from agentraft_ray._node_runs import NodeRun, count_nodes, list_nodes_by_step
 from agentraft_ray._protocol.anonymous_errors import describe_ending, without_review
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import (
@@ -50,6 +51,7 @@ __all__ = [
     "result_with",
     "status_result_of",
     "steps_of",
+    "with_nodes",
 ]
 
 _MAX_RESULT_STEPS = 10_000  # The result of a longer pipeline reads its steps from the log.
@@ -81,6 +83,7 @@ class StepRun:
             voters of a vote, joined by " + ". It is None for a human's value, and for a step that
             has neither voters nor a prompt of `llm`.
         probability: The probability of that output if its model could have abstained, or None.
+        nodes: The visits of the step's checked nodes, if it runs a graph with ``checks=``.
     """
 
     __slots__ = (
@@ -93,6 +96,7 @@ class StepRun:
         "index",
         "model",
         "name",
+        "nodes",
         "probability",
         "status",
         "traceback",
@@ -112,7 +116,9 @@ class StepRun:
         traceback: str = "",
         model: str | None = None,
         probability: float | None = None,
+        nodes: Sequence[NodeRun] = (),
     ) -> None:
+        self.nodes = tuple(nodes)
         self.model = model
         self.probability = probability
         self.index = index
@@ -155,6 +161,7 @@ class StepRun:
             "verification": self.verification.to_dict() if self.verification is not None else None,
             "elapsed_ms": round(self.elapsed_ms, 1),
             "cost": asdict(self.cost),
+            "nodes": [asdict(node) for node in self.nodes],
         }
 
     def __reduce__(self) -> Any:
@@ -174,6 +181,7 @@ class StepRun:
             self.traceback,
             self.model,
             self.probability,
+            self.nodes,
         )
         return StepRun, values
 
@@ -183,6 +191,13 @@ class StepRun:
             f"StepRun({self.index}, {self.name!r}, {self.status!r}, "
             f"attempts={self.attempts}{error})"
         )
+
+
+def with_nodes(steps: Iterable[StepRun]) -> Iterator[tuple[str, StepRun | NodeRun]]:
+    """Yield each step with its name, followed by the visits of its checked nodes."""
+    for step in steps:
+        yield step.name, step
+        yield from ((f"{step.name}/{node.name}", node) for node in step.nodes)
 
 
 def _identity(value: Any) -> Any:
@@ -205,7 +220,8 @@ class RunResult:
         status: "succeeded", "failed" and "cancelled" are final. A "waiting" run can be resumed. A
             "running" run is still being executed, or its owner has died.
         waiting_for: The conditions for which a waiting run is waiting.
-        verified_count: The number of committed steps.
+        verified_count: The number of committed steps. Each visit of a checked node counts as a
+            step, here and in `rollbacks` and `steps_total`.
         steps_total: The number of steps in the pipeline.
         cost: The total cost of the run's attempts, verdicts and child runs. It includes the
             estimates for model calls that a crash has lost.
@@ -322,11 +338,8 @@ class RunResult:
             ("error", self.error),
         ]
         facts += [("waiting for", "\n".join(self.waiting_for)), ("cost", cost_text(self.cost))]
-        first = itertools.islice(self.steps, _MAX_HTML_ROWS)
-        steps = [
-            (step.name, step.status, step.attempts, cost_text(step.cost), step.error)
-            for step in first
-        ]
+        first = itertools.islice(with_nodes(self.steps), _MAX_HTML_ROWS)
+        steps = [(name, it.status, it.attempts, cost_text(it.cost), it.error) for name, it in first]
         title = f"{self.verified_count:,} of {format_count(self.steps_total, 'step')} verified"
         tables = [
             html_facts(facts),
@@ -528,8 +541,9 @@ def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Seq
     """
     if commits.by_step is None:
         return _LoggedSteps(state, outputs)
+    nodes = list_nodes_by_step(state)
     return [
-        _step_run(state, outputs, step, commits.by_step.get(step))
+        _step_run(state, outputs, step, commits.by_step.get(step), nodes.get(step, ()))
         for step in range(state.plan.size)
     ]
 
@@ -537,12 +551,14 @@ def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Seq
 def status_result_of(state: RunState) -> RunResult:
     """Return a run's result without its outputs, steps and elapsed time."""
     finished = state.finished
+    committed_nodes, nodes = count_nodes(state)
+    rejected_updates = sum(visit.rejections for visit in state.nodes.values())
     result = RunResult(
         task_id=state.run_id,
         success=finished is not None and finished.outcome == "succeeded",
-        rollbacks=state.rejected_count + state.rollbacks,
-        verified_count=state.committed,
-        steps_total=state.plan.size,
+        rollbacks=state.rejected_count + state.rollbacks + rejected_updates,
+        verified_count=state.committed + committed_nodes,
+        steps_total=state.plan.size + nodes,
         cost=state.cost.view(),
         is_generated=state.has_generated,
     )
@@ -628,7 +644,11 @@ def _waiting_kind(kinds: set[WaitKind]) -> str:
 
 
 def _step_run(
-    state: RunState, outputs: ReadableOutputs, step: int, commit: tuple[Certificate, Cost] | None
+    state: RunState,
+    outputs: ReadableOutputs,
+    step: int,
+    commit: tuple[Certificate, Cost] | None,
+    nodes: Sequence[NodeRun],
 ) -> StepRun:
     history = state.history(step)
     name = state.plan.name(step)
@@ -645,6 +665,7 @@ def _step_run(
             partial(outputs.value, step),
             model=certificate.model or None,
             probability=certificate.probability,
+            nodes=nodes,
         )
     proposal = state.of(step).proposal
     load_verdict = None
@@ -672,6 +693,7 @@ def _step_run(
         load_verdict,
         error=last_error(history) or (ending.message if ending is not None and ended_here else ""),
         traceback=history.traceback,
+        nodes=nodes,
     )
 
 
@@ -693,6 +715,7 @@ class _LoggedSteps(Sequence[StepRun]):
     def __init__(self, state: RunState, outputs: ReadableOutputs) -> None:
         self._state = state
         self._outputs = outputs
+        self._nodes = list_nodes_by_step(state)
 
     def __len__(self) -> int:
         return self._state.plan.size
@@ -701,10 +724,11 @@ class _LoggedSteps(Sequence[StepRun]):
         if isinstance(index, slice):
             return [self[step] for step in range(*index.indices(len(self)))]
         step = range(len(self))[index]
-        if not self._state.is_committed(step):
-            return _step_run(self._state, self._outputs, step, None)
-        record = self._outputs.record_at(self._state.position(step))
-        return _step_run(self._state, self._outputs, step, (record.certificate, record.cost))
+        commit = None
+        if self._state.is_committed(step):
+            record = self._outputs.record_at(self._state.position(step))
+            commit = record.certificate, record.cost
+        return _step_run(self._state, self._outputs, step, commit, self._nodes.get(step, ()))
 
     def __iter__(self) -> Iterator[StepRun]:
         return (self[step] for step in range(len(self)))

@@ -95,7 +95,7 @@ CORRECTION_HINTS: dict[ErrorType, str] = {
 
 REJECTION_NOTICE = "An earlier answer was rejected."
 """The beginning of the message that gives a hint to an agent."""
-REPETITION_NOTICE = "The work that you are part of is being repeated."
+REPETITION_NOTICE = "An earlier answer of the whole workflow needs a correction."
 """The beginning of that message for a model whose own answer may have been right."""
 
 

@@ -10,11 +10,11 @@ from agentraft_ray.taxonomy import Cost, CostView
 
 __all__ = ["Action", "BlockedAction", "CallStatus", "TraceKind", "TracedCall"]
 
-TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
+TraceKind = Literal["model", "tool", "effect", "question", "child_run", "node"]
 _RecordedStatus = Literal[
     "succeeded", "failed", "blocked", "refused", "cancelled", "unknown", "undone"
 ]
-CallStatus = Literal[_RecordedStatus, "running", "waiting"]
+CallStatus = Literal[_RecordedStatus, "running", "waiting", "rolled_back"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +22,8 @@ class TracedCall:
     """One call in the trace of a step.
 
     Attributes:
-        kind: The kind of call. A tool that is declared as an effect has the kind "effect".
+        kind: The kind of call. A tool that is declared as an effect has the kind "effect". Only
+            transcripts have the kind "node", for the nodes of a graph.
         name: The name of the function, tool, model or child pipeline.
         arguments: The arguments by parameter name, as plain data. For an agent's model call this is
             ``{"messages": [...]}`` with the system and user messages that are new since its
@@ -37,7 +38,8 @@ class TracedCall:
             answer.
         status: "blocked" if a guard stopped the call, "refused" if a human did, and "unknown" if an
             effect started but its result was lost. Only transcripts use "running" and "waiting",
-            for an effect or child run that has not finished.
+            for an effect or child run that has not finished, and "rolled_back", for a checked node
+            that has blamed an earlier one.
         error: The error text of a failed call, or the reason why it was blocked or refused.
         is_generated: Whether a model produced the result: the call is a model call, contains one,
             or spent tokens.

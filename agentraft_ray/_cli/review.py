@@ -226,7 +226,9 @@ async def list_items(
             about = f"{abbreviate(_describe_call(wait), 100)}  {wait.culprit}"
         if order == "score" and entry.score is not None:
             row += f"  score {entry.score:.2f}"
-        printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
+        printer.line(
+            f"{item_id(wait)}  {wait.cause}:{_name_step(wait)}{row}  {about}".replace("\n", " ")
+        )
     counts = ", ".join(f"{cause}: {total:,}" for cause, total in page.counts.items() if total)
     printer.note(counts or "Nothing waits for review.")
 
@@ -554,7 +556,7 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
         if step is not None:
             raise click.UsageError("--step requires the id of a run, because RUN:WAIT has a step.")
         return item
-    waits = [wait for wait in await client.waits(item) if step in (None, wait.step)]
+    waits = [wait for wait in await client.waits(item) if step in (None, wait.step, wait.node)]
     if not waits:
         subject = f"run {item}" if step is None else f"step {step!r} of run {item}"
         raise click.UsageError(f"{subject} is not waiting for a decision.")
@@ -565,7 +567,7 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
     # The parent does not show the outputs of its child runs, so they are approved by their own id.
     if len(waits) == 1 and (first.run_id == item or choice in (None, "answer", "release")):
         return item_id(first)
-    listed = "".join(f"\n  {item_id(wait)}  {wait.cause}:{wait.step}" for wait in waits)
+    listed = "".join(f"\n  {item_id(wait)}  {wait.cause}:{_name_step(wait)}" for wait in waits)
     raise click.UsageError(
         f"run {item} waits for several decisions, or in a child run. Pass one of these items:"
         + clean(listed)
@@ -606,7 +608,7 @@ def _print_item(item: ReviewItem) -> None:
     start = " before it runs" if wait.about == "running" else ""
     row = f", batch {item.batch}, row {item.row_id}" if item.batch else ""
     echo("")
-    _section(f"{wait.cause}: {item.pipeline}, step {wait.step}{start}{row}", item_id(wait))
+    _section(f"{wait.cause}: {item.pipeline}, step {_name_step(wait)}{start}{row}", item_id(wait))
     _section("goal", item.goal)
     _section("inputs", item.inputs)
     for step, shown in item.earlier.items():
@@ -666,3 +668,7 @@ def _section(title: str, value: ShownValue | str | None) -> None:
         click.style(clean(title).replace("\n", " "), bold=True)
         + f"\n{text}".replace("\n", "\n  | ")
     )
+
+
+def _name_step(wait: WaitView) -> str:
+    return wait.node or wait.step

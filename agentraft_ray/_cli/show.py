@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -23,12 +23,14 @@ from agentraft_ray._cli.output import (
     item_id,
 )
 from agentraft_ray._cli.transcript import highlight_ranges, print_transcript, print_value
+from agentraft_ray._protocol.nodes import find_latest_visit, node_key
 from agentraft_ray._protocol.records import abbreviate, describe_waits
 from agentraft_ray._util.display import format_count, price_text
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import STATUSES, listed_runs, parse_statuses
 
 if TYPE_CHECKING:
+    from agentraft_ray._node_runs import NodeRun
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import (
         Client,
@@ -117,7 +119,7 @@ def _list_runs(
     is_flag=True,
     help="Show the prompts, responses and tool calls of each step's latest attempt.",
 )
-@click.option("--step", help="Show the transcript of this step only.")
+@click.option("--step", help="Show the transcript of this step, or of a node as STEP/NODE.")
 @click.option(
     "--attempt",
     type=click.IntRange(0),
@@ -247,6 +249,12 @@ async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool)
             if step.status == "committed" or step.name in proposed
         ]
         report.outputs = {name: await client.output(run_id, name) for name in names}
+        for step in view.steps_shown:
+            for node in step.nodes[:_PAGE]:
+                if node.status == "committed":
+                    name = f"{step.name}/{node.name}"
+                    update = await client.output(node.run_id, node_key(node.name))
+                    report.outputs[name] = replace(update, step=name)
         report.rejected = await client.rejected(run_id)
     return report
 
@@ -254,21 +262,32 @@ async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool)
 async def _read_transcripts(
     client: Client, view: RunView, step: str | None, attempt: int | None
 ) -> list[tuple[Transcript, OutputView | None]]:
-    names = (
-        [step]
-        if step is not None
-        else [shown_step.name for shown_step in view.steps_shown if shown_step.attempts]
-    )
-    if len(names) > _MAX_TRANSCRIPTS:  # Each transcript reads the whole log.
+    places = _list_started(view)
+    if step is not None:
+        latest = find_latest_visit(step, places)
+        places = {step: (view.run_id, step)} if latest is None else {latest: places[latest]}
+    if len(places) > _MAX_TRANSCRIPTS:  # Each transcript reads the whole log.
         raise click.UsageError(
             f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. "
             "Choose one with --step."
         )
-    transcripts = [await client.transcript(view.run_id, name, attempt) for name in names]
-    return [
-        (transcript, await _output_at(client, view.run_id, transcript.output_position))
-        for transcript in transcripts
-    ]
+    found = []
+    for name, (run_id, own_name) in places.items():
+        transcript = await client.transcript(run_id, own_name, attempt)
+        output = await _output_at(client, run_id, transcript.output_position)
+        found.append((replace(transcript, step=name), output))
+    return found
+
+
+def _list_started(view: RunView) -> dict[str, tuple[str, str]]:
+    """Return the run and the step in that run for each started step and checked node, by name."""
+    places = {}
+    for step in view.steps_shown:
+        if step.attempts:
+            places[step.name] = view.run_id, step.name
+        for node in step.nodes:
+            places[f"{step.name}/{node.name}"] = node.run_id, node_key(node.name)
+    return places
 
 
 async def _output_at(client: Client, run_id: str, position: int | None) -> OutputView | None:
@@ -408,9 +427,8 @@ def _print_actions(printer: Printer, view: RunView) -> None:
 
 
 def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None:
-    printer.line(
-        f"{view.run_id}  {view.status}  {view.pipeline}  {view.committed}/{view.steps} steps"
-    )
+    committed, steps = view.verified
+    printer.line(f"{view.run_id}  {view.status}  {view.pipeline}  {committed}/{steps} steps")
     printer.line(f"goal      {view.goal}".replace("\n", "\n          | "))
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
     spent = f"{view.cost.tokens:,} tokens, {price_text(view.cost)}"
@@ -437,7 +455,7 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
 
 def _print_steps(printer: Printer, view: RunView) -> None:
     printer.line()
-    rows = []
+    rows: list[tuple[str, str, int, str, str, str]] = []
     for step in view.steps_shown:
         verdict = step.verdict
         if verdict is None:
@@ -456,14 +474,29 @@ def _print_steps(printer: Printer, view: RunView) -> None:
                 f"{step.cost.seconds * 1e3:,.0f}",
             )
         )
+        rows += [_node_row(step.name, node) for node in step.nodes[:_PAGE]]
     printer.table(("step", "status", "attempts", "verdict", "verifier", "ms"), rows)
     for step in view.steps_shown:
         if step.edited_by is not None:
             printer.line(f"{step.name}: edited by {step.edited_by or 'a reviewer'}")
+        if len(step.nodes) > _PAGE:
+            printer.line(f"{step.name}: showing the first {_PAGE:,} of {len(step.nodes):,} nodes")
         if step.traceback:
             printer.line(f"\n--- {step.name}: traceback of the last attempt\n{step.traceback}")
     if view.steps > len(view.steps_shown):
         printer.note(f"Showing the first {len(view.steps_shown):,} of {view.steps:,} steps.")
+
+
+def _node_row(step: str, node: NodeRun) -> tuple[str, str, int, str, str, str]:
+    outcome = {"committed": "pass", "rolled_back": "blame" if node.error else ""}
+    return (
+        f"{step}/{node.name}",
+        node.status.replace("_", " "),
+        node.attempts,
+        outcome.get(node.status, ""),
+        node.verifier,
+        f"{node.cost.seconds * 1e3:,.0f}",
+    )
 
 
 def _print_waits(printer: Printer, view: RunView) -> None:
@@ -490,7 +523,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         printer.line(f"          agentraft resume {view.run_id}")
     for wait in waits:
         if wait.run_id != view.run_id:
-            printer.line(f"child     {wait.run_id}, step {wait.step}")
+            printer.line(f"child     {wait.run_id}, step {wait.node or wait.step}")
         # An abstention and its reasons were already printed as the reason for waiting.
         if wait.verdict is not None and wait.verdict.kind != "abstain":
             printer.line(f"          {_verdict(wait.verdict)}")

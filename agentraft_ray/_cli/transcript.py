@@ -149,14 +149,14 @@ def _heading(call: TranscriptCall, attempt: int) -> str:
     if call.is_repeat:
         facts.append("repeat, not run again")
     name = "" if call.kind == "question" else f" {call.name}"
-    status = "" if call.status == "succeeded" else f" {call.status.upper()}"
+    status = "" if call.status == "succeeded" else f" {call.status.upper().replace('_', ' ')}"
     return f"{call.kind.replace('_', ' ')}{name}{status}  ({', '.join(facts)})"
 
 
 def _parts(call: TranscriptCall) -> list[tuple[str, Any]]:
     """Return the labelled values that show a call as part of a conversation."""
     parts = _request(call)
-    if call.child_run_id:
+    if call.child_run_id and call.kind != "node":
         parts.append(("run", f"agentraft show {call.child_run_id} --transcript"))
     for rule in call.rules:
         outcome = (

@@ -291,8 +291,8 @@ class LocalExecutor:
             run.trace.start_attempt_span(command)
             work = run.trace.within(command, work)
         event = await work
-        if run.hosted.counter is not None:
-            run.hosted.counter.ran(step, event.cost.seconds)
+        if run.counter is not None:
+            run.counter.ran(step, event.cost.seconds)
         return event
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
@@ -304,6 +304,6 @@ class LocalExecutor:
             run.trace.start_verdict_span(command)
             work = run.trace.within(command, work)
         event = running.verdict_event(await work)
-        if run.hosted.counter is not None:
-            run.hosted.counter.took(command.step, event.seconds)
+        if run.counter is not None:
+            run.counter.took(command.step, event.seconds)
         return event

@@ -116,6 +116,7 @@ class ActiveRun:
         "calls",
         "commits",
         "counted",
+        "counter",
         "hosted",
         "is_draining",
         "is_gone",
@@ -166,8 +167,9 @@ class ActiveRun:
         self.trace = trace
         if trace is not None:
             trace.follow(state.token.epoch, state.traced_epochs[0])
-        if hosted.counter is not None:
-            hosted.counter.began()
+        self.counter = hosted.counter and hosted.counter.for_task(state.task)
+        if self.counter is not None:
+            self.counter.began()
         self.counted = state.own_cost  # the cost that the metrics of any owner already include
         self.is_draining = False
         self.is_gone = False
@@ -183,7 +185,7 @@ class ActiveRun:
         self.ready = None
         self.acknowledged = answer
         position = ready.index
-        counter = self.hosted.counter
+        counter = self.counter
         commits = 0
         if counter is not None:
             counter.count_cost(self.counted, ready.cost)
@@ -202,7 +204,8 @@ class ActiveRun:
                 if data is not None:
                     self.outputs.keep(record.certificate.step, position, data)
             elif type(record) is RunFinished or type(record) is RunParked:
-                _log_end(self.run_id, record)
+                if not self.state.task.node:  # The run of its graph reports the cause.
+                    _log_end(self.run_id, record)
                 if (hook := self.hosted.on_first_success) is not None and _is_clean_success(
                     self.state, record
                 ):
@@ -882,8 +885,8 @@ def _record_verdict(run: ActiveRun, step: int, event: VerdictReturned) -> Verdic
         run.trace.end_verdict_span(event)
     if result is None:
         return event
-    if hosted.counter is not None:
-        hosted.counter.count_verdict(step, result)
+    if run.counter is not None:
+        run.counter.count_verdict(step, result)
     known = hosted.block[step % hosted.width]
     if not known.has_verdict:
         known.has_verdict = result.kind is not VerdictKind.FAULT

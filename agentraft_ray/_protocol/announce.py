@@ -7,6 +7,7 @@ any log position without gaps.
 from __future__ import annotations
 
 from agentraft_ray._protocol.messages import Announce, CallSummary
+from agentraft_ray._protocol.nodes import visit_status
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -163,6 +164,9 @@ def _announce_call(record: CallRecorded, position: int) -> list[Announce]:
         "started" if record.stage == "began" else status_of(record),
     )
     detail = f"{call.kind} {call.name} {call.status}"
+    if record.child is not None and record.child.is_node:
+        status = visit_status(record).replace("running", "started").replace("_", " ")
+        detail = f"node {record.child.name} {status}"
     announced = [
         Announce(
             "step_call",

@@ -177,7 +177,7 @@ def request_permit(run: Run, attempt: Attempt) -> None:
     history = run.state.history(attempt.step)
     has_failed = bool(history.rejections or history.errors or history.free_since)
     is_retry = has_failed and not history.has_abstained
-    scope = run.plan.scope(attempt.step)
+    scope = run.state.breaker_scope(attempt.step)
     if is_experiment_run(run_id := run.state.run_id):  # A bad version must not stop real runs.
         scope = f"{run_id.partition('.')[0]}/{scope}"
     run.command(AcquirePermit(run.open_call(attempt), scope, name, is_retry))

@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded
+from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["NodeVisit", "find_latest_visit", "node_name"]
+__all__ = ["NodeVisit", "find_latest_visit", "node_key", "node_name", "visit_status"]
 
 _VISIT_NUMBER = re.compile(r"#(\d{1,9})(?=$|/|\[\d+\])")
+_VISIT_SUFFIX = re.compile(r"#\d{1,9}(?:\[\d+\])?(?=$|/)")
 
-VisitStatus = Literal["running", "committed", "failed", "rolled back"]
+VisitStatus = Literal["running", "committed", "failed", "rolled_back"]
 
 
 def node_name(visit: str) -> str:
@@ -29,6 +31,15 @@ def node_name(visit: str) -> str:
     'research/grade[0]'
     """
     return _VISIT_NUMBER.sub("", visit)
+
+
+def node_key(visit: str) -> str:
+    """Return the name that all visits of a node share, including its parallel tasks.
+
+    >>> node_key("research#2/grade#1[0]")
+    'research/grade'
+    """
+    return _VISIT_SUFFIX.sub("", visit)
 
 
 def find_latest_visit(name: str, visits: Iterable[str]) -> str | None:
@@ -41,6 +52,21 @@ def find_latest_visit(name: str, visits: Iterable[str]) -> str | None:
     return max(matches, key=lambda visit: [*map(int, _VISIT_NUMBER.findall(visit))], default=None)
 
 
+def visit_status(record: CallRecorded) -> VisitStatus:
+    """Return the status of a visit whose latest record is `record`."""
+    if record.error is not None:
+        return "rolled_back" if record.error.fields.get("kind") == BLAME_OF_NODE else "failed"
+    if record.stage in ("ended", "reused"):
+        return "committed"
+    return "running" if record.stage == "began" else "rolled_back"
+
+
+class _Totals(NamedTuple):
+    attempts: int
+    rejections: int
+    cost: Cost
+
+
 class NodeVisit(msgspec.Struct, gc=False):
     """One visit of a checked node. A fork of its child run continues the same visit.
 
@@ -48,7 +74,8 @@ class NodeVisit(msgspec.Struct, gc=False):
         step: The step that runs the graph.
         position: The log position of the visit's latest record.
         error: The reason why the visit has failed or was rolled back, or "".
-        runs: The number of attempts and of rejections in each child run, by id, oldest first.
+        verifier: The verifier of the latest verdict, or "".
+        runs: The totals of each child run, by id, oldest first.
     """
 
     step: int
@@ -56,7 +83,8 @@ class NodeVisit(msgspec.Struct, gc=False):
     position: int = 0
     status: VisitStatus = "running"
     error: str = ""
-    runs: dict[str, tuple[int, int]] = {}
+    verifier: str = ""
+    runs: dict[str, _Totals] = {}
 
     @property
     def run_id(self) -> str:
@@ -66,24 +94,25 @@ class NodeVisit(msgspec.Struct, gc=False):
     @property
     def attempts(self) -> int:
         """The number of attempts that have ended."""
-        return sum(attempts for attempts, _ in self.runs.values())
+        return sum(run.attempts for run in self.runs.values())
 
     @property
     def rejections(self) -> int:
         """The number of outputs that the node's own checks have rejected."""
-        return sum(rejections for _, rejections in self.runs.values())
+        return sum(run.rejections for run in self.runs.values())
+
+    @property
+    def cost(self) -> Cost:
+        """The cost of the child runs that have ended."""
+        return sum((run.cost for run in self.runs.values()), FREE)
 
     def add(self, record: CallRecorded, position: int) -> None:
         """Update the visit with its next record."""
         assert record.child is not None
         self.step = record.step
         self.position = position
-        self.runs[record.name] = record.child.attempts, record.child.rejections
+        child = record.child
+        self.runs[record.name] = _Totals(child.attempts, child.rejections, child.cost)
+        self.verifier = child.verdict_by
         self.error = record.error.message if record.error else ""
-        if record.error is not None:
-            is_accuser = record.error.fields.get("kind") == BLAME_OF_NODE
-            self.status = "rolled back" if is_accuser else "failed"
-        elif record.stage in ("ended", "reused"):
-            self.status = "committed"
-        else:
-            self.status = "running" if record.stage == "began" else "rolled back"
+        self.status = visit_status(record)

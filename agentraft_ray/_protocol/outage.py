@@ -113,7 +113,7 @@ def open_breaker(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> No
 
 def scope(run: Run, step: int, outage: Outage) -> str:
     """Return the name of the circuit breaker shared by all runs that wait for this service."""
-    service = SCOPE + (outage.endpoint or run.plan.scope(step))
+    service = SCOPE + (outage.endpoint or run.state.breaker_scope(step))
     # An exhausted quota belongs to one account, so it must not delay the probes of the others.
     return f"{service} (quota)" if outage.kind is FaultKind.QUOTA else service
 

@@ -49,6 +49,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         reviewed_at: The Unix time at which a reviewer has supplied the result, or 0.
         needs_value: Whether the run was reopened for a human to enter a failed step's output.
         rejections: The number of retries after a rejection, excluding those that a fork inherited.
+        node_trace: For a checked node, the log positions of the trace of its commit.
     """
 
     log_index: int = 0
@@ -80,6 +81,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reviewed_at: float = 0.0
     needs_value: bool = False
     rejections: int = 0
+    node_trace: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -102,6 +104,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             retried_index=state.reopened_position,
             needs_value=any(progress.unfilled for progress in state.progress.values()),
             rejections=state.rejected_count - state.inherited_rejections,
+            node_trace=state.trace_of(0).positions if state.task.node and state.committed else (),
             estimated=state.estimated,
             edited_by="; ".join(
                 f"{state.plan.name(step)}: {chosen.edited_by}"

@@ -89,7 +89,7 @@ def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
         details.arguments and details.arguments.digest,
         record.output and record.output.digest,
         details.view and details.view.digest,
-        details.actions and details.actions.digest,
+        (inner := details.node_calls or details.actions) and inner.digest,
     )
     error = record.error and record.error.message
     content = (

@@ -78,7 +78,7 @@ class OpenWait(NamedTuple):
     def entry(self, state: RunState) -> WaitEntry:
         # A retry or a declined rollback revives waits, whose entries may be removed at any time.
         position = max(self.position, state.revived_position)
-        return WaitEntry(self.cause, state.plan.spec.name, state.admitted_at, self.step, position)
+        return WaitEntry(self.cause, state.pipeline_name, state.admitted_at, self.step, position)
 
 
 def open_waits(state: RunState, *, with_stopped: bool = False) -> list[OpenWait]:

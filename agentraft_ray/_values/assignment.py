@@ -125,6 +125,8 @@ class Assignment:
         options = [one for one in typing.get_args(union) if one is not type(None)]
         if value is None and len(options) < len(typing.get_args(union)):
             return None
+        if Any in options:  # The other members only name the classes that a value may contain.
+            return self.convert(value, Any, originals)
         mismatches = []
         for option in sorted(options, key=rank):
             try:

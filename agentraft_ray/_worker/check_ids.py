@@ -86,12 +86,20 @@ def check_distinct(step: Step, general: Verifier, ids: Iterable[str]) -> None:
 
 
 def check_names(step: Step, general: Verifier) -> tuple[str, ...]:
-    """Return the names of a step's checks at any depth, without the default rules."""
+    """Return the names of a step's checks at any depth, without the default rules.
+
+    They include those of its checked nodes.
+    """
     from agentraft_ray.verifier.rules import RulesVerifier  # noqa: PLC0415 - slow import
 
     default = RulesVerifier().identity
     leaves = _list_leaves(step, general)
-    return tuple(sorted(it.name for it in leaves if not it.is_judge and it.identity != default))
+    names = [it.name for it in leaves if not it.is_judge and it.identity != default]
+    for key, node in step._nodes.items():
+        [inner] = node.block
+        approvals = ["the approval"] if inner.needs_approval or inner.approve_before else []
+        names += [f"{name} of node {key}" for name in (*check_names(inner, general), *approvals)]
+    return tuple(sorted(names))
 
 
 def count_judges(step: Step, general: Verifier) -> int:

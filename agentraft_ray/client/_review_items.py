@@ -202,7 +202,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         score = state.impact.score(wait.step, state.plan)
     return ReviewEntry(
         wait=view,
-        pipeline=state.plan.spec.name,
+        pipeline=state.pipeline_name,
         goal=abbreviate(state.task.goal),
         text=abbreviate(_longest_text(state.task.inputs)),
         batch=batch_of(state.run_id) or None,

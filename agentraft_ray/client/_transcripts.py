@@ -10,9 +10,11 @@ from typing import Any, Literal
 import msgspec
 
 from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.nodes import visit_status
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallDetails,
     CallRecorded,
     Certificate,
     GuardCheck,
@@ -26,6 +28,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._result import status_result_of
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader, TracePosition, trace_order, traced_call
@@ -84,7 +87,8 @@ class TranscriptCall(TracedCall):
             shortened on that axis.
         rules: The verdicts of the call's guard.
         is_shadow: Whether the guard was in shadow mode, so that its verdicts did not stop the call.
-        child_run_id: The id of the run that a call of the kind "child_run" started.
+        child_run_id: The id of the run that a call of the kind "child_run" started, or that of
+            a checked node.
         agent: The name of the agent that made the call, or "" if its adapter does not know it.
     """
 
@@ -164,9 +168,13 @@ class StepRecords(Attempts):
         self.outcomes: dict[int, _Outcome] = {}
         self.calls: dict[int, CallRecorded] = {}
         self._checks: dict[bytes, GuardCheck | None] = {}
+        # The log positions of each attempt's unlisted nodes, which its trace omits.
+        self._nodes: dict[int, list[int]] = {}
 
     def note(self, state: RunState, record: Record) -> None:
         super().note(state, record)
+        if isinstance(record, StepCommitted) and record.certificate.step == self.step:
+            self._capture_nodes(state)
         match record:
             case CallRecorded() if record.step == self.step:
                 self._note_call(state.index, record)
@@ -192,6 +200,23 @@ class StepRecords(Attempts):
                 outcome.status = "rolled_back"
                 if record.suspect == self.step:
                     outcome.certificate = verdict_in(record)
+
+    def capture(self, state: RunState, sample: int | None = None) -> None:
+        super().capture(state, sample)
+        self._capture_nodes(state)
+
+    def positions(self, attempt: int) -> tuple[int, ...]:
+        return tuple(sorted([*super().positions(attempt), *self._nodes.get(attempt, ())]))
+
+    def _capture_nodes(self, state: RunState) -> None:
+        progress = state.of(self.step)
+        if progress.journal is None or progress.poll is not None:  # Nodes have no sample number.
+            return
+        records = (
+            (it.position, self.calls.get(it.position)) for it in progress.journal.outcomes.values()
+        )
+        found = [position for position, record in records if record and record.is_node]
+        self._nodes[state.history(self.step).attempt] = found
 
     def list_attempts(self, state: RunState, *others: int) -> list[int]:
         """Return the numbers of the latest attempts. A rollback can skip a number."""
@@ -222,13 +247,22 @@ class StepRecords(Attempts):
             if record.stage == "began":
                 self._checks[record.id] = check
             check = check or self._checks.get(record.id)
-        if record.details is not None:
+        if (details := _find_details(record)) is not None:
             details = msgspec.structs.replace(
-                record.details, arguments=None, view=None, actions=None
+                details, arguments=None, view=None, actions=None, node_calls=None
             )
             self.calls[position] = msgspec.structs.replace(
                 record, output=None, details=details, check=check
             )
+
+
+def _find_details(record: CallRecorded) -> CallDetails | None:
+    """Return the description of a call in a transcript, which shows the nodes of a graph too."""
+    if record.is_node:
+        return CallDetails("node", record.name)
+    if record.details is not None and record.child is not None and record.child.is_node:
+        return msgspec.structs.replace(record.details, kind="node", name=record.child.name)
+    return record.details
 
 
 async def transcript(
@@ -301,8 +335,10 @@ def _call_view(
     max_chars: int | None,
     where: dict[str, Any],
 ) -> TranscriptCall:
+    record = msgspec.structs.replace(record, details=_find_details(record))
     call = traced_call(record, entry.depth, is_repeat=entry.is_repeat)
-    values = [json_value(dict(call.arguments)), json_value(call.result)]
+    returned = decode_output(call.result[0]) if record.is_node and call.result else call.result
+    values = [json_value(dict(call.arguments)), json_value(returned)]
     arguments, result = shown = (
         values if max_chars is None else [_shorten(value, max_chars) for value in values]
     )
@@ -340,6 +376,8 @@ def find_call_status(record: CallRecorded, attempt: AttemptStatus) -> CallStatus
         return "running"
     if record.stage == "began" and attempt == "waiting" and record.kind == "run":
         return "waiting"
+    if record.child is not None and record.child.is_node and record.error is not None:
+        return "rolled_back" if visit_status(record) == "rolled_back" else "failed"
     return status_of(record)
 
 

@@ -64,7 +64,8 @@ class TreeNode:
         seconds: The time from that start to the node's last record.
         cost: The tokens and money of the node and its children.
         is_replayed: Whether the call's result was reused from an earlier attempt, at no cost.
-        child_run_id: The id of the run that a call of the kind "child_run" started.
+        child_run_id: The id of the run that a call of the kind "child_run" started, or that of
+            a checked node.
     """
 
     kind: Literal["step", "attempt", "agent", "verdict"] | TraceKind
@@ -298,23 +299,25 @@ def _nest(calls: Iterable[tuple[int, str, TreeNode]]) -> list[TreeNode]:
     """Put each call under the call that made it, and consecutive calls under their agent."""
     remaining = list(calls)[::-1]
 
-    def take(min_depth: int) -> list[TreeNode]:
+    def take(min_depth: int, graph_node: str) -> list[TreeNode]:
         groups: list[tuple[str, list[TreeNode]]] = []
         while remaining and remaining[-1][0] >= min_depth:
             depth, agent, node = remaining.pop()
-            inner = take(depth + 1)
+            if agent == graph_node:  # The node has a row of its own.
+                agent = ""
+            inner = take(depth + 1, node.name if node.kind == "node" else "")
             calls = 1 + sum(child.calls for child in inner)
             node = replace(node, calls=calls, cost=node.cost + _add_costs(inner))
             # An effect or a question belongs to the agent whose model has requested it.
             is_same = bool(groups) and (
-                agent == groups[-1][0] or (not agent and node.kind != "model")
+                agent == groups[-1][0] or (not agent and node.kind not in ("model", "node"))
             )
             if not is_same:
                 groups.append((agent, []))
             groups[-1][1].append(_enclose(node, inner))
         return [node for agent, nodes in groups for node in _group(agent, nodes)]
 
-    return take(0)
+    return take(0, "")
 
 
 def _group(agent: str, calls: list[TreeNode]) -> list[TreeNode]:

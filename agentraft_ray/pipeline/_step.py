@@ -417,9 +417,9 @@ class Step:
         return tuple(dict.fromkeys(texts))
 
     @property
-    def _nodes(self) -> Mapping[str, Child]:
+    def _nodes(self) -> Mapping[str, Any]:
         """The pipeline of each checked node of the step's graph, by the node's name."""
-        nodes: Mapping[str, Child] = getattr(self.fn, "__dict__", {}).get("checked_nodes", {})
+        nodes: Mapping[str, Any] = getattr(self.fn, "__dict__", {}).get("checked_nodes", {})
         return nodes
 
     @property

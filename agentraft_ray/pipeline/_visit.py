@@ -8,10 +8,13 @@ import msgspec
 
 from agentraft_ray.pipeline._task import Task
 
-__all__ = ["STATE", "NodeTask", "Visit", "attach_node_task", "find_node_task"]
+__all__ = ["MIN_QUOTED_CHARS", "STATE", "NodeTask", "Visit", "attach_node_task", "find_node_task"]
 
 STATE = "state"
 """The input of a node's task that holds the node's own input."""
+
+MIN_QUOTED_CHARS = 20
+"""The length from which one text inside another counts as a copy, and not as a coincidence."""
 
 
 class Visit(msgspec.Struct, frozen=True, array_like=True):

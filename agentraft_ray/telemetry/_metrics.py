@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final, Literal, TypeVar
 
+from agentraft_ray._protocol.nodes import node_key
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     AttemptFailed,
@@ -19,6 +21,7 @@ from agentraft_ray._protocol.records import (
     RunFinished,
     RunParked,
     StepCommitted,
+    TaskRecord,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.errors import InvalidConfig
@@ -497,6 +500,21 @@ class PipelineCounter:
         self._pipeline = plan.spec.name
         self._labels = tuple((plan.spec.name, step.name) for step in plan.spec.block)
         self._width = plan.width
+        self._counts_runs = True
+
+    def for_task(self, task: TaskRecord) -> PipelineCounter:
+        """Return the recorder for one run. A checked node counts as a step of its graph's pipeline.
+
+        Args:
+            task: The run's task.
+        """
+        if not task.node:
+            return self
+        counter = copy.copy(self)
+        counter._pipeline = task.node_of
+        counter._labels = ((task.node_of, node_key(task.node)),)
+        counter._counts_runs = False
+        return counter
 
     def note(self, state: RunState, record: Record) -> None:
         """Count a record that was appended to a run's log.
@@ -530,10 +548,10 @@ class PipelineCounter:
                 )
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
-            case RunParked():
+            case RunParked() if self._counts_runs:
                 for kind in sorted({wait.kind for wait in record.waits}):
                     meter.add(RUNS_PARKED, 1, pipeline, kind)
-            case RunFinished():
+            case RunFinished() if self._counts_runs:
                 meter.add(RUNS_FINISHED, 1, pipeline, record.outcome)
                 meter.distribution(RUN_SECONDS, pipeline, record.outcome).observe(
                     max(0.0, record.at - state.admitted_at)
@@ -543,7 +561,8 @@ class PipelineCounter:
 
     def began(self) -> None:
         """Count a run that this process has started or taken over."""
-        self._meter.add(RUNS_STARTED, 1, self._pipeline)
+        if self._counts_runs:
+            self._meter.add(RUNS_STARTED, 1, self._pipeline)
 
     def ran(self, step: int, seconds: float) -> None:
         """Record the duration of a step function.

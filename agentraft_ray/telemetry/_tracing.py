@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from agentraft_ray._protocol.messages import RunStep, VerdictReturned, Verify
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
+    BLAME_OF_NODE,
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
@@ -351,7 +352,7 @@ class RunTrace:
         parent = self._attempts.get(record.step)
         started_ns = ended_ns - int(record.seconds * 1e9)
         span = self._start(names.CALL, record.step, parent, attributes, started_ns=started_ns)
-        if record.error is not None:
+        if record.error is not None and record.error.fields.get("kind") != BLAME_OF_NODE:
             fail(self._api, span, str(record.error.fields.get("kind", record.error.kind)))
         span.end(ended_ns)
 
@@ -389,6 +390,10 @@ class RunTrace:
 
     def _end_run_span(self, record: RunFinished) -> None:
         span = self._current_span()
+        if record.error is not None and record.error.kind == BLAME_OF_NODE:
+            span.set_attribute(names.OUTCOME, names.REMOVED)
+            self._end_all(names.REMOVED)
+            return
         span.set_attribute(names.OUTCOME, record.outcome)
         if record.outcome != "succeeded":
             fail(self._api, span, record.error.kind if record.error is not None else record.outcome)

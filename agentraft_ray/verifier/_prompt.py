@@ -11,20 +11,23 @@ from __future__ import annotations
 import itertools
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.untrusted_text import Fence, mark_untrusted, visible
 from agentraft_ray._values.content import leaves, parse_if_json, render, texts_in
 from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
+from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER
 from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._files import binary_files
+from agentraft_ray.verifier._node_sources import list_generated, mark_generated, remove_generated
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of, sources_in, without_draft
@@ -299,19 +302,19 @@ class JudgeSources:
 
     @cached_property
     def _inputs(self) -> list[str]:
-        return _TOP_LEVEL_KEY.split(render(_inputs_of(self._request)))
+        return _TOP_LEVEL_KEY.split(render(_inputs_of(self._request, mark_generated)))
 
     @cached_property
     def _plain_inputs(self) -> list[str]:
-        return _input_texts(_inputs_of(self._request))
+        return _input_texts(_inputs_of(self._request, remove_generated))
 
     @cached_property
     def _traced(self) -> list[tuple[str, str]]:
-        return _source_texts(self._request.calls)
+        return _source_texts(self._request.calls, self._request.task)
 
     @cached_property
     def _shorter_traced(self) -> list[tuple[str, str]]:
-        return _source_texts(self._shorter_calls)
+        return _source_texts(self._shorter_calls, self._request.task)
 
     @cached_property
     def _shorter_calls(self) -> list[TracedCall]:
@@ -466,8 +469,8 @@ def _size(groups: list[list[str]]) -> int:
     return sum(len(text) for group in groups for text in group)
 
 
-def _source_texts(calls: Sequence[TracedCall]) -> list[tuple[str, str]]:
-    return [(label, compact(value)) for label, value in sources_in(calls)]
+def _source_texts(calls: Sequence[TracedCall], task: Task) -> list[tuple[str, str]]:
+    return [(label, compact(value)) for label, value in sources_in(calls, list_generated(task))]
 
 
 def _without_repeats(call: TracedCall, texts: Sequence[str]) -> TracedCall:
@@ -494,13 +497,12 @@ def attached_files(sources: JudgeSources) -> list[str | File]:
     return [it for path, file in sources.files for it in (label.format(json.dumps(path)), file)]
 
 
-def _inputs_of(request: VerifyInput) -> Any:
+def _inputs_of(request: VerifyInput, read: Callable[[Task], Any] = attrgetter("inputs")) -> Any:
     """Return the task's inputs, plus the call's arguments if a single call is verified."""
-    return (
-        {"arguments of the call": dict(request.arguments), "inputs": request.task.inputs}
-        if request.arguments
-        else request.task.inputs
-    )
+    inputs = read(request.task)
+    if not request.arguments:
+        return inputs
+    return {"arguments of the call": dict(request.arguments), "inputs": inputs}
 
 
 def user_prompt(context: PromptContext, window: str, number: int = 1, count: int = 1) -> str:

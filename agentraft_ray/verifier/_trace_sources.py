@@ -58,14 +58,17 @@ _MAX_DEPTH = 32
 _GAP = "\N{HORIZONTAL ELLIPSIS}"
 
 
-def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
+def sources_in(
+    calls: Sequence[TracedCall], earlier: Iterable[str] = ()
+) -> Iterator[tuple[str, Any]]:
     """Yield ``(label, value)`` for each source in a trace, in order.
 
     Sources are an agent's system and user messages, tool results, tool errors, human answers, and
     the arguments of completed effects. A model must not be its own source, so the parts of later
-    messages and tool results that only repeat the model's output are left out.
+    messages and tool results that only repeat the model's output are left out. `earlier` is
+    the output of models before these calls.
     """
-    generated: list[Any] = []
+    generated: list[Any] = list(earlier)
     for call in calls:
         for role, text in messages_of(call):
             shown = _VERDICT.sub(r"\1", text) if role == "tool" else text

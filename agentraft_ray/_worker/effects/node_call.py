@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import CallEvent, CheckBlame
-from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded, TaskRecord
+from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded, Payload, TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._worker.child_runs import ChildMode, ChildRequest, Revision
 from agentraft_ray._worker.effects.child_call import ChildCall
 from agentraft_ray._worker.journal.call import CallOutcome
 from agentraft_ray._worker.journal.execution import Execution
+from agentraft_ray._worker.journal.recording import encode_node_calls
 from agentraft_ray.checkpoint._log.node_inputs import (
     NO_INPUTS,
     StoredInputs,
@@ -29,7 +30,9 @@ from agentraft_ray.checkpoint._log.node_inputs import (
     pack_inputs,
 )
 from agentraft_ray.checkpoint._log.reopening import reopen
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.trace import TracedCall
 
 __all__ = ["InputsWriter", "NodeCall", "NodeInputs", "NodeResult", "NodeSpec"]
 
@@ -112,10 +115,16 @@ class NodeCall(ChildCall):
     noun = "node"
 
     def __init__(
-        self, *arguments: Any, node: NodeSpec, writer: InputsWriter, **options: Any
+        self,
+        *arguments: Any,
+        node: NodeSpec,
+        graph_pipeline: str,
+        writer: InputsWriter,
+        **options: Any,
     ) -> None:
         super().__init__(*arguments, **options)
         self._node = node
+        self._graph_pipeline = graph_pipeline
         self._writer = writer
 
     async def result(self) -> NodeResult:
@@ -138,6 +147,7 @@ class NodeCall(ChildCall):
             parent=ctx.run_id,
             identity=inputs.identity,
             node=f"{ctx.step_name}/{self._node.name}",
+            node_of=self._graph_pipeline,
             visit=inputs.visit,
         )
         self._child = dataclasses.replace(self._child, task=task, key=inputs.identity[:16])
@@ -190,10 +200,28 @@ class NodeCall(ChildCall):
 
     async def _note_result(self, result: RunResult) -> None:
         await super()._note_result(result)
-        if self.details is not None and (info := self.details.child) is not None:
-            totals = result.totals
-            info = replace(info, attempts=totals.attempts, rejections=totals.rejections)
-            self.details = replace(self.details, child=info)
+        if self.details is None or (info := self.details.child) is None:
+            return
+        totals = result.totals
+        verdict = result.steps[0].verification if result.steps else None
+        info = replace(
+            info,
+            attempts=totals.attempts,
+            rejections=totals.rejections,
+            cost=totals.cost.less(totals.inherited[0]),
+            verdict_by=result.error_fields.get("verifier") or (verdict.verifier if verdict else ""),
+        )
+        calls = await self._read_calls(result) if result.success else None
+        self.details = replace(self.details, child=info, node_calls=calls)
+
+    async def _read_calls(self, result: RunResult) -> Payload:
+        """Return the encoded trace of the node's commit."""
+        calls: Sequence[TracedCall] = ()
+        if positions := result.totals.node_trace:
+            calls = await self.execution.use_logs(
+                lambda logs: CallReader(logs.store, logs.cipher, result.run_id).trace(positions)
+            )
+        return encode_node_calls(calls, self.execution.limits.max_payload_bytes)
 
     async def _deliver(self, event: CallEvent) -> None:
         """Record the outcome without pinning parallel calls, which only an effect requires."""

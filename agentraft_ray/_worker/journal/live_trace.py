@@ -83,7 +83,8 @@ class LiveTrace:
         first = self._effects.get(record.id)
         assert details is not None
         is_known = first is not None and first.removed > self.version
-        size = 1 if details.actions is None else len(calls_of(record, 0, is_repeat=False))
+        is_single = details.actions is None and details.node_calls is None
+        size = 1 if is_single else len(calls_of(record, 0, is_repeat=False))
         entry = _Entry(position, record, size, is_known and record.stage == "reused", self.version)
         if record.kind == "effect" and not is_known:
             self._effects[record.id] = entry
@@ -96,11 +97,11 @@ class LiveTrace:
         self.size += size
         self._current.append(entry)
         self.entries.append(entry)
-        if details.arguments is not None and b"human" in (details.arguments.data or b""):
+        if (text := details.node_calls or details.arguments) and b"human" in (text.data or b""):
             self.human_entries.append(entry)
         terms: set[tuple[object, ...]] = set()
         if details.digests is None:
-            names = [details.name] if size == 1 else [call.name for call in entry.calls()]
+            names = [details.name] if is_single else [call.name for call in entry.calls()]
             terms = {(name, None) for name in names}
         elif status_of(record) == "succeeded" and not entry.is_repeat:
             self._keys |= {details.digest_key}
@@ -180,7 +181,9 @@ class TraceView(IndexedCalls):
 
     def with_human_text(self) -> Iterable[TracedCall]:
         """Return the calls that may contain text with the origin "human", oldest first."""
-        return (entry.calls()[0] for entry in self._visible(self._trace.human_entries))
+        for entry in self._visible(self._trace.human_entries):
+            is_node = entry.record.child is not None and entry.record.child.is_node
+            yield from entry.calls() if is_node else entry.calls()[:1]
 
     def _visible(self, entries: Iterable[_Entry]) -> Iterator[_Entry]:
         return (entry for entry in entries if entry.added <= self._version < entry.removed)

@@ -29,6 +29,7 @@ __all__ = [
     "encode_actions",
     "encode_arguments",
     "encode_leniently",
+    "encode_node_calls",
     "encode_view",
     "has_mask",
     "is_lasting",
@@ -230,6 +231,16 @@ def encode_actions(actions: Sequence[TracedCall], max_bytes: int) -> Payload | N
         {name: getattr(action, name) for name in _ACTION_FIELDS}
         for action in sorted(happened, key=lambda recorded: recorded.started_at)
     ]
+    return _encode_calls(calls, max_bytes)
+
+
+def encode_node_calls(calls: Sequence[TracedCall], max_bytes: int) -> Payload:
+    """Encode the trace of a checked node like `encode_actions`, but in its given order."""
+    names = (*_ACTION_FIELDS, "system_id")
+    return _encode_calls([{name: getattr(it, name) for name in names} for it in calls], max_bytes)
+
+
+def _encode_calls(calls: list[dict[str, Any]], max_bytes: int) -> Payload:
     data = _encode(calls)
     if len(data) > max_bytes:
         data = _encode(

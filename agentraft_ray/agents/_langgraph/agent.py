@@ -30,6 +30,7 @@ from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._langgraph.graphs import (
+    PREBUILT_AGENT,
     graphs_within,
     invoke_graph,
     list_referenced_tools,
@@ -303,7 +304,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
 def _agent_arguments(graph: Pregel[Any, Any, Any, Any]) -> Mapping[str, Any]:
     """Return the arguments of `create_agent`, or {} for another graph. No attribute has them."""
     metadata = (graph.config or {}).get("metadata", {})
-    if metadata.get("ls_integration") != "langchain_create_agent":
+    if metadata.get("ls_integration") != PREBUILT_AGENT:
         return {}
     return inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals
 

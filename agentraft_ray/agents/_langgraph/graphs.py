@@ -45,6 +45,7 @@ from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 
 _INVOCATION = "__agentraft_invocation"
 _SENT_TASK = "__pregel_push"  # The first part of the path of a task that a `Send` started.
+PREBUILT_AGENT = "langchain_create_agent"
 MIDDLEWARE_NODES = (".before_agent", ".before_model", ".after_model", ".after_agent")
 _REPLAYABLE_STREAMS = {"values", "updates"}
 _MAX_REFERENCES = 10_000  # The variables that the search for a node's tools visits.
@@ -415,7 +416,9 @@ async def _record(
         return data, is_raised, sorted(run.approved - approved)
 
     try:
-        spec = CallSpec(name=label(name), fn=outcome, passthrough=(Unrecordable,))
+        # The nodes of a prebuilt agent only repeat its model calls and tool calls.
+        is_own = config["metadata"].get("ls_integration") != PREBUILT_AGENT
+        spec = CallSpec(name=label(name), fn=outcome, passthrough=(Unrecordable,), is_node=is_own)
         data, is_raised, approvals = await run.replay_whole(scope, spec)
     except Unrecordable as unrecordable:
         return unrecordable.args[0]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Callable
-from typing import Any, NoReturn, TypedDict, Union
+from typing import Any, NoReturn, TypeAlias, TypedDict, Union
 
 import msgspec
 from langchain_core.documents import Document
@@ -47,7 +47,7 @@ __all__ = ["Configure", "build_node_function"]
 Configure = Callable[[GraphRun, StepContext], Awaitable[tuple[RunnableConfig, Any]]]
 """A function that returns the config and the runtime context for the context of a graph's step."""
 
-_Graph = Pregel[Any, Any, Any, Any]
+_Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
 
 class _Box(TypedDict):

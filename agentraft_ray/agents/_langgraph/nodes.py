@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, NamedTuple
 
 from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
+from agentraft_ray import keys
 from agentraft_ray.agents._langgraph.graphs import MIDDLEWARE_NODES, graphs_within, tools_of
 from agentraft_ray.agents._langgraph.node_step import Configure, build_node_function
 from agentraft_ray.agents._langgraph.updates import is_root_state
+from agentraft_ray.agents._langgraph.values import describe_messages, list_message_fields
 from agentraft_ray.agents._langgraph.visits import CheckedNode
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.errors import InvalidConfig
@@ -91,6 +93,8 @@ def build_checked_nodes(
             _check_acting_node(key, settings)
         else:
             _check_repeatable_node(key, place, options)
+        if settings.vote and settings.vote.key is None:
+            settings = replace(settings, vote=_with_message_key(settings.vote, place))
         function = build_node_function(
             graph, place.graph, place.name, key, options, configure, takes_hint=not acts
         )
@@ -142,6 +146,14 @@ def _check_repeatable_node(key: str, place: _GraphNode, options: AgentOptions) -
             f"The node {key!r} has the effects {effects}, so a rejection cannot repeat it. List "
             f"one of its own nodes, such as '{key}/model', or pass Node(check, acts=True)."
         )
+
+
+def _with_message_key(vote: Vote, place: _GraphNode) -> Vote:
+    """Return a vote in which equal messages agree, although each has a new id."""
+    names = list_message_fields(place.graph.channels)
+    return (
+        replace(vote, key=keys.fields(**dict.fromkeys(names, describe_messages))) if names else vote
+    )
 
 
 def _build_step(key: str, function: Callable[..., Any], settings: Node, *, acts: bool) -> Step:

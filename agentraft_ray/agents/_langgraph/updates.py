@@ -13,6 +13,7 @@ from langgraph.errors import ParentCommand
 from langgraph.types import Command, Send, TimeoutPolicy
 
 from agentraft_ray.agents._langgraph.values import ROOT, read_fields
+from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS
 
 __all__ = ["GeneratedValues", "as_node_result", "as_returned", "as_update", "is_root_state"]
 
@@ -106,6 +107,7 @@ class GeneratedValues:
 
     A node often returns values that it has only received, such as the documents of a search. A
     value therefore counts as generated only if it first appears in a node that has called a model.
+    A quotation from an earlier source does not count.
 
     Attributes:
         texts: Those values as text, oldest first.
@@ -114,13 +116,16 @@ class GeneratedValues:
     def __init__(self) -> None:
         self.texts: list[str] = []
         self._seen: set[str] = set()
+        self._sources: list[str] = []
 
     def add(self, update: Any, *, is_generated: bool) -> None:
         """Note the graph's input, or the result of a node."""
         for text, may_be_generated in _list_values(update, 0):
             if text not in self._seen:
                 self._seen.add(text)
-                if is_generated and may_be_generated:
+                if not (is_generated and may_be_generated):
+                    self._sources.append(text)
+                elif len(text) < MIN_QUOTED_CHARS or not any(text in it for it in self._sources):
                     self.texts.append(text)
 
 

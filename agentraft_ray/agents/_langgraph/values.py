@@ -170,6 +170,24 @@ def _merges_messages(channel: Any) -> bool:
     return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
 
 
+def list_message_fields(channels: Mapping[str, Any]) -> list[str]:
+    """Return the fields of a state that hold a conversation."""
+    return [name for name, it in channels.items() if name == "messages" or _merges_messages(it)]
+
+
+def describe_messages(value: Any, _: object) -> object:
+    """Return a vote key for messages that ignores their ids and metadata, or None."""
+    try:
+        messages = convert_to_messages(value if isinstance(value, list) else [value])
+    except (ValueError, NotImplementedError):
+        return None
+    return [
+        [it.type, str(it.text).strip(), [[call["name"], call["args"]] for call in calls]]
+        for it in messages
+        for calls in [getattr(it, "tool_calls", ())]
+    ]
+
+
 def _assign_message_ids(
     value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId
 ) -> Any:

@@ -22,8 +22,9 @@ from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part
 from agentraft_ray.checkpoint._log.traces import traced_call
-from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
+from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.pipeline._visit import find_node_task
 from agentraft_ray.taxonomy import REPETITION_NOTICE
 
 _MAX_RECEIPT_CHARS = 2_000
@@ -76,9 +77,15 @@ async def describe_feedback(
     draft = journal.replay.draft
     records = await journal.records_at(draft.calls if draft else journal.replay.rejected_calls)
     replies = [_read_reply(it) for it in records if it.details and it.details.conversation]
-    if not replies:
-        return describe_rejection(hint, noted)
     ctx = journal.host.ctx
+    remark = (
+        f"{REPETITION_NOTICE} Your part may have been right, so follow this remark on the final "
+        f"result only if it concerns your part: {hint}"
+    )
+    if not replies:
+        # A checked node without a rejected reply has received the hint of its whole graph.
+        is_about_graph = find_node_task(ctx.task) is not None and noted is None
+        return remark if is_about_graph else describe_rejection(hint, noted)
     authors = [reply for reply in replies if draft and _is_in_output(reply.text, draft, ctx)]
     is_last_the_output = (
         not speaker.is_in_node
@@ -91,10 +98,7 @@ async def describe_feedback(
     own = _narrow(replies, speaker) if speaker.is_in_node else replies
     if written := [reply for reply in authors if reply in own]:
         return describe_rejection(hint, (written[-1].text or noted) if draft else None)
-    return (
-        f"{REPETITION_NOTICE} Your part may have been right, so follow this remark on the final "
-        f"result only if it concerns your part: {hint}"
-    )
+    return remark
 
 
 def _read_reply(record: CallRecorded) -> _Reply:
@@ -133,7 +137,7 @@ def _forms_of_reply(text: str, declared: OutputType) -> Iterator[object]:
         return
     yield data
     for kind in declared.classes if isinstance(data, dict) else ():
-        with suppress(OutputMismatch):
+        with suppress(Exception):  # A class's own validator may raise anything for other data.
             yield OutputType.of_annotation(kind).validate(data, "")
 
 

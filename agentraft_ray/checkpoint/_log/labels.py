@@ -36,7 +36,7 @@ def label_of(state: RunState) -> RunLabel:
     goal = state.task.goal
     origin = None if state.forked_from is None else state.forked_from[0]
     return RunLabel(
-        state.plan.spec.name,
+        state.pipeline_name,
         goal[:_MAX_GOAL_CHARS],
         len(goal) > _MAX_GOAL_CHARS,
         state.plan.size,

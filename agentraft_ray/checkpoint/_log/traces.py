@@ -75,7 +75,13 @@ def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
 
 
 def calls_of(record: CallRecorded, depth: int, *, is_repeat: bool) -> list[TracedCall]:
-    """Return the call that a record describes, followed by its remote calls."""
+    """Return the call that a record describes, followed by its remote calls.
+
+    The calls of a checked node replace its visit, so that listing a node does not change the
+    evidence of the whole step.
+    """
+    if record.details is not None and record.details.node_calls is not None:
+        return decode_actions(_data(record.details.node_calls), depth)
     calls = [traced_call(record, depth, is_repeat=is_repeat)]
     if record.details is not None and record.details.actions is not None:
         calls += decode_actions(_data(record.details.actions), depth + 1)

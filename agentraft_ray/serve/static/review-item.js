@@ -13,9 +13,9 @@ export const CAUSES = { approval: "approval", rejected: "rejected", disagreement
 export const causeBadge = (cause) => h("span", { class: `badge is-${cause}` }, CAUSES[cause]);
 export const titleOf = (entry) => (entry.row_id === null ? entry.wait.run_id : entry.row_id.replace(/^\d+$/, "Row $&"));
 
-export function headline({ step, about, cause }) {
+export function headline({ step, node, about, cause }) {
   const output = { approval: "is waiting for your approval", rejected: "has not passed verification", disagreement: "has no agreed output" }[cause];
-  return `${step} ${{ output, running: "needs your approval to run", failure: "has failed, and needs your value", question: "asks", entity: "is blocked by an unknown effect" }[about]}`;
+  return `${node || step} ${{ output, running: "needs your approval to run", failure: "has failed, and needs your value", question: "asks", entity: "is blocked by an unknown effect" }[about]}`;
 }
 
 // The inbox finds the button of a pressed key by `data-press`, so a key does only what a visible button does.

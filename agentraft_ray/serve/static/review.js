@@ -28,7 +28,7 @@ const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.sta
 const fieldName = (path) => labelOf(path.replace(/\[(\d+)\]/g, (_, index) => ` row ${Number(index) + 1}`).replace(/\.|\['|'\]/g, " ").trim());
 // The rows of a batch share their goal, so their input tells them apart.
 const subjectOf = ({ batch, text, goal }) => (batch ? text || goal : goal || text);
-const summaryOf = ({ wait, text, disputed, finding, ...entry }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.step}: ${finding || wait.question || subjectOf({ ...entry, text })}`;
+const summaryOf = ({ wait, text, disputed, finding, ...entry }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.node || wait.step}: ${finding || wait.question || subjectOf({ ...entry, text })}`;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
 

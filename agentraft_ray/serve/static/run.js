@@ -147,7 +147,7 @@ class RunPage {
       run.batch ? ["Batch", h("a", { href: `#/batch/${run.batch}`, id: "batch" }, run.batch)] : null,
       run.batch ? ["Row", run.row_id] : null,
       ["Pipeline", run.pipeline],
-      ["Steps", `${run.committed} of ${run.steps} committed`],
+      ["Steps", `${run.verified.join(" of ")} committed`],
       ["Started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],
       isOver ? ["Duration", duration(run.updated_at - run.started_at)] : null,
       ["Usage", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "discarded output")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],

@@ -6,7 +6,7 @@ import { outputBox, remarksOf, textOf, valueBox, verdictName } from "./values.js
 
 const PAGE_CALLS = 100;
 const MAX_INDENT = 4;
-const KINDS = { step: "Step", attempt: "Attempt", agent: "Agent", model: "Model", tool: "Tool", effect: "Effect", question: "Question", child_run: "Child run", verdict: "Verdict" };
+const KINDS = { step: "Step", attempt: "Attempt", agent: "Agent", model: "Model", tool: "Tool", effect: "Effect", question: "Question", child_run: "Child run", node: "Node", verdict: "Verdict" };
 const ICONS = {
   step: "M3 3h10v10H3z",
   attempt: "M13 8a5 5 0 1 1-1.6-3.7M13 2.5v3h-3",
@@ -16,6 +16,7 @@ const ICONS = {
   effect: "M9 2L4 9h4l-1 5 5-7H8z",
   question: "M5.5 6A2.5 2.5 0 1 1 9 8.3c-.7.3-1 .8-1 1.7M8 12.8v.2",
   child_run: "M4 3v7h8M9.5 7l3 3-3 3",
+  node: "M5 5h6v6H5zM1.5 8H5M11 8h3.5",
   verdict: "M8 2l5 2v4c0 3-2 5-5 6-3-1-5-3-5-6V4z",
 };
 const ROLES = new Map([["system", "System"], ["user", "User"], ["assistant", "Assistant"], ["tool", "Tool"]]);
@@ -28,7 +29,7 @@ const allHaveKeys = (items, ...keys) => Array.isArray(items) && items.every((ite
 const usage = (cost) => [cost.tokens > 0 && count(cost.tokens, "token"), cost.usd !== 0 && money(cost)].filter(Boolean);
 const section = (title, ...content) => h("section", { class: "detail-section", "data-label": title }, h("h4", {}, title), content);
 // The model calls of an attempt itself, without those inside its tools.
-const ownModelCalls = (node) => node.children.flatMap((child) => (child.kind === "agent" ? ownModelCalls(child) : child.kind === "model" ? [child] : []));
+const ownModelCalls = (node) => node.children.flatMap((child) => (["agent", "node"].includes(child.kind) ? ownModelCalls(child) : child.kind === "model" ? [child] : []));
 
 export const iconOf = ({ kind }) => s("svg", { class: "icon", viewBox: "-2 -2 20 20", role: "img", "aria-label": KINDS[kind] }, s("title", {}, KINDS[kind]), s("path", { d: ICONS[kind] }));
 

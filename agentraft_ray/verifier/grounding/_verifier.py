@@ -33,6 +33,7 @@ from agentraft_ray.verifier._base import (
     settable,
 )
 from agentraft_ray.verifier._files import abstention, binary_files
+from agentraft_ray.verifier._node_sources import list_generated, remove_generated
 from agentraft_ray.verifier._trace_sources import (
     DOUBTFUL,
     MISCALCULATED,
@@ -88,11 +89,11 @@ def given_to(request: VerifyInput) -> list[Any]:
         without_hints(leaf) if isinstance(leaf, str) else leaf
         for _, leaf in leaves(request.arguments)
     ]
-    labelled = (*request.history, *sources_in(request.calls))
+    labelled = (*request.history, *sources_in(request.calls, list_generated(request.task)))
     return [
         request.task.goal,
         request.step.goal,
-        request.task.inputs,
+        remove_generated(request.task),
         arguments,
         *(value for _, value in labelled),
     ]

@@ -112,6 +112,8 @@ class World:
         self._counts: Counter[str] = Counter()
         self._unconfirmed: dict[str, _Served] = {}  # By marker.
         self._in_flight: dict[Point, Interruption] = {}
+        self._markers: set[str] = set()
+        self._markers_at_crashes: list[set[str]] = []
         self._questioned: set[Point] = set()
         self._delegated_by: dict[str, str] = {}
         self._decisions: dict[tuple[str, str], bool] = {}
@@ -202,11 +204,15 @@ class World:
             self._end_execution(kind)
         return {"interruption": kind, **response}
 
-    def _confirm(self, message: dict[str, Any]) -> None:
+    def _list_markers(self, message: dict[str, Any]) -> set[str]:
+        """Return the markers of the responses that a request depends on."""
         markers = _MARKER.findall(json.dumps(message))
         if message["type"] == "model":
             markers.append(self._delegated_by.get(_position(message["body"])[0], ""))
-        for marker in markers:
+        return set(markers) - {""}
+
+    def _confirm(self, message: dict[str, Any]) -> None:
+        for marker in self._list_markers(message):
             if served := self._unconfirmed.pop(marker, None):
                 self._in_flight.pop(served.point, None)
 
@@ -294,6 +300,7 @@ class World:
             if served.execution == self._execution
         }
         if kind == "crash":
+            self._markers_at_crashes.append(set(self._markers))
             self.on_crash(self._pid)
 
     def _serve(self, point: Point, message: dict[str, Any]) -> Any:
@@ -306,17 +313,25 @@ class World:
             self.trace.tokens += tokens
             if is_effect:
                 self.trace.effects.update([point[0]])
+            # A killed worker cannot report a request that it had begun, but the log may have its
+            # estimate.
+            for known in self._markers_at_crashes if tokens else ():
+                if self._list_markers(message) <= known:
+                    self._note_lost(message["body"])
         elif point in self._in_flight:
             self._repeat(point, tokens, is_effect=is_effect)
             if tokens:  # At a crash, the log may have had the estimate but not the response.
-                body = message["body"]
-                self._note_estimate(estimate_tokens(body) + lost_output_tokens(body))
+                self._note_lost(message["body"])
+        self._markers.add(marker)
         self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
         return (
             self._reply(message["body"], marker, tokens)
             if message["type"] == "model"
             else f"{message['tool']} {marker}"
         )
+
+    def _note_lost(self, body: dict[str, Any]) -> None:
+        self._note_estimate(estimate_tokens(body) + lost_output_tokens(body))
 
     def _note_estimate(self, tokens: int) -> None:
         self.estimated_tokens |= {total + tokens for total in self.estimated_tokens}
