@@ -12,8 +12,9 @@ from typing import NamedTuple
 from agentraft_ray._protocol.history import REPEAT_NOTICE
 from agentraft_ray._protocol.records import Note
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray.taxonomy import REPETITION_NOTICE
 
-__all__ = ["StepHint", "hint_for", "notes_for", "text_of_notes"]
+__all__ = ["StepHint", "as_remark", "hint_for", "is_remark", "notes_for", "text_of_notes"]
 
 _SEVERAL_NOTES = (
     "Follow all of these notes from reviewers. The oldest comes first. If two contradict each "
@@ -92,3 +93,16 @@ def hint_for(state: RunState, step: int, voter: str | None = None) -> StepHint:
 
 def _join_distinct(texts: list[str]) -> str:
     return "\n".join(dict.fromkeys(filter(None, texts)))
+
+
+_REMARK_END = "Your part may have been right, so follow this remark only if it concerns your part."
+
+
+def as_remark(hint: str) -> str:
+    """Return the hint of a whole workflow as a message to one of its parts."""
+    return f"{REPETITION_NOTICE} {hint} {_REMARK_END}"
+
+
+def is_remark(hint: str) -> bool:
+    """Return True if a hint consists only of a result of `as_remark`."""
+    return hint.startswith(REPETITION_NOTICE) and hint.endswith(_REMARK_END)

@@ -282,6 +282,7 @@ class Plan:
         self.fingerprint = fingerprint_of(spec)
         self._checks = tuple((*spec.policies.checks, *step.checks) for step in spec.block)
         self.definition_id = digest_of_parts(self.fingerprint, ascii(self._checks).encode())
+        self._check_names = {step.name: step.check_names for step in spec.block if step.check_names}
         self.has_voters = any(step.voters for step in spec.block)
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         certified = [k for k, step in enumerate(spec.block) if step.is_certified]
@@ -412,7 +413,7 @@ class Plan:
 
     def lacking_checks(self, admitted: Plan) -> dict[str, list[str]]:
         """Return the names of the checks that only `admitted` has, by the name of their step."""
-        if self.definition_id == admitted.definition_id:
+        if self._check_names == admitted._check_names:
             return {}
         present = {step.name: step.check_names for step in self._block}
         return {

@@ -318,6 +318,8 @@ class TypeValidator:
 
         Otherwise, a dict is converted to the option that leaves the fewest keys unused.
         """
+        if Any in options:  # The other options only name the classes that a value may contain.
+            return _anything
         converters = [
             (self._keys_of(option), self._converter_for(option, is_data)) for option in options
         ]

@@ -102,7 +102,9 @@ class RunFold:
                 )
             self._count = next_read_size(batch) if batch else FIRST_READ_RECORDS
             for stored in batch[known:]:
-                yield state, self._take(stored)
+                data = self._logs.cipher.decrypt(state.run_id, state.index, stored, state.head)
+                record = await self._logs.with_node_inputs(decode_record(data))
+                yield state, self._take(record, stored)
             if len(batch) < count:
                 return
 
@@ -112,11 +114,8 @@ class RunFold:
             pass
         return self.state
 
-    def _take(self, stored: bytes) -> Record:
+    def _take(self, record: Record, stored: bytes) -> Record:
         state = self.state
-        record = decode_record(
-            self._logs.cipher.decrypt(state.run_id, state.index, stored, state.head)
-        )
         state.apply(record, stored)
         self._last = stored
         self.updated_at = getattr(record, "at", self.updated_at)

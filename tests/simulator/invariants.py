@@ -364,6 +364,15 @@ def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | No
     )
 
 
+def blames_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that a step blames again only after a counted rollback or a human's command."""
+    if not (isinstance(record, AttemptRejected) and record.goes_back):
+        return None
+    step = record.certificate.step
+    paid = sum(log.record_counts[kind] for kind in (RolledBack, CommandTaken, RunReopened))
+    return None if log.blames[step] <= paid else f"step {step} goes back without using a limit"
+
+
 def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str | None:
     """Check that harmless outages use no retry, and that only some rejections are exempt too.
 
@@ -593,6 +602,7 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     command_was_sent,
     decision_fits_its_wait,
     retries_are_bounded,
+    blames_are_bounded,
     waiting_costs_no_retries,
     outcome_is_justified,
     ends_after_its_children,

@@ -135,6 +135,8 @@ class LogModel:
         self.acted: dict[bytes, int] = {}  # the step of each effect that may have happened
         self.blamed: set[tuple[int, bytes]] = set()  # the outputs that were rolled back
         self.accused: set[int] = set()  # the steps whose check has ever blamed another step
+        self.blames: Counter[int] = Counter()  # by accuser
+        self.record_counts: Counter[type] = Counter()
         self.recalled: dict[tuple[int, int], bytes] = {}  # the output to review, by (step, lineage)
         self.by_human: set[int] = set()  # the positions of the commits that a human has chosen
         self.started = 0
@@ -262,6 +264,7 @@ class LogModel:
         self.head = hashlib.sha256(self.head + stored).digest()
         self.first_head = self.first_head or self.head
         self.count += 1
+        self.record_counts[type(record)] += 1
 
     def _track_waiting(self, record: Record) -> None:
         """Update the count of claims without progress, and the time spent waiting."""
@@ -364,6 +367,7 @@ class LogModel:
                 self._close(certificate.step, certificate.attempt)
                 self.accusers[certificate.step] = record
                 self.accused.add(certificate.step)
+                self.blames[certificate.step] += 1
                 self.allowed.discard(certificate.step)
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from agentraft_ray._prompts.retries import describe_rejection
+from agentraft_ray._protocol.hints import as_remark, is_remark
 from agentraft_ray._protocol.messages import RejectedDraft
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.identity import digest
@@ -24,8 +25,6 @@ from agentraft_ray.agents._results import shown_part
 from agentraft_ray.checkpoint._log.traces import traced_call
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.pipeline._visit import find_node_task
-from agentraft_ray.taxonomy import REPETITION_NOTICE
 
 _MAX_RECEIPT_CHARS = 2_000
 
@@ -74,18 +73,14 @@ async def describe_feedback(
         hint: The hint of the rejection.
         noted: The output that a reviewer's note is about, for a run that lacks the replies.
     """
+    if is_remark(hint):
+        return hint
     draft = journal.replay.draft
     records = await journal.records_at(draft.calls if draft else journal.replay.rejected_calls)
     replies = [_read_reply(it) for it in records if it.details and it.details.conversation]
-    ctx = journal.host.ctx
-    remark = (
-        f"{REPETITION_NOTICE} Your part may have been right, so follow this remark on the final "
-        f"result only if it concerns your part: {hint}"
-    )
     if not replies:
-        # A checked node without a rejected reply has received the hint of its whole graph.
-        is_about_graph = find_node_task(ctx.task) is not None and noted is None
-        return remark if is_about_graph else describe_rejection(hint, noted)
+        return describe_rejection(hint, noted)
+    ctx = journal.host.ctx
     authors = [reply for reply in replies if draft and _is_in_output(reply.text, draft, ctx)]
     is_last_the_output = (
         not speaker.is_in_node
@@ -98,7 +93,7 @@ async def describe_feedback(
     own = _narrow(replies, speaker) if speaker.is_in_node else replies
     if written := [reply for reply in authors if reply in own]:
         return describe_rejection(hint, (written[-1].text or noted) if draft else None)
-    return remark
+    return as_remark(hint)
 
 
 def _read_reply(record: CallRecorded) -> _Reply:

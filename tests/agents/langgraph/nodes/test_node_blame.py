@@ -1,0 +1,128 @@
+"""A check sends a graph back to an earlier node."""
+
+from collections import Counter
+
+from agentraft_ray import OutputRejected, Pipeline, Step, Task
+from agentraft_ray.agents import Node
+from tests.agents.langgraph.nodes.graphs import (
+    HINT,
+    assert_failed,
+    blaming,
+    find_waiting,
+    graph_step,
+    opened,
+    read_output,
+    run,
+)
+
+
+async def test_later_check_blames_an_earlier_node(model):
+    model.errs("a")
+    result = await run(model.chain(), {"a": None, "c": blaming("a")})
+    assert read_output(result)["log"] == ["good", "b(good)", "c(b(good))"]
+    assert (model.calls, +model.hinted) == (Counter(a=2, b=2, c=2), Counter(a=1))
+
+
+async def test_blame_keeps_the_nodes_before_its_target(model):
+    model.errs("b")
+    read_output(await run(model.chain(), {"b": None, "c": blaming("b")}))
+    assert model.calls == Counter(a=1, b=2, c=2)
+
+
+async def test_unlisted_node_between_listed_ones_sees_the_repair(model):
+    model.errs("a")
+    result = await run(model.chain(), dict.fromkeys("ac"), blaming("graph/a"))
+    assert read_output(result)["log"] == ["good", "b(good)", "c(b(good))"]
+
+
+async def test_code_of_a_node_blames(model):
+    model.errs("a")
+
+    def b(state):
+        if state["a"] == "bad":
+            raise OutputRejected(HINT, blame="a")
+        return {"b": state["a"]}
+
+    assert read_output(await run(model.chain(b=b), {"a": None, "b": None}))["c"] == "c(good)"
+
+
+async def test_check_of_the_step_blames_a_node(model):
+    model.errs("b")
+    read_output(await run(model.chain(), {"b": None}, blaming("graph/b")))
+    assert model.calls == Counter(a=1, b=2, c=2)
+
+
+async def test_later_step_blames_a_node(model):
+    model.errs("b")
+    after = Step("after", lambda ctx: ctx.outputs["graph"]["c"], verifier=blaming("graph/b"))
+    async with opened(
+        Pipeline([graph_step(model.chain(), dict.fromkeys("ab")), after])
+    ) as coordinator:
+        assert read_output(await coordinator.run(Task("Do it"))) == "c(good)"
+    assert (model.calls["a"], +model.hinted) == (1, Counter(b=1))
+
+
+async def test_blame_of_an_unlisted_or_later_node_assert_refused(model):
+    model.errs("a")
+    assert_failed(await run(model.chain(), {"b": None, "c": blaming("a")}), "Valid names: b.")
+    assert_failed(await run(model.chain(), {"b": blaming("c"), "c": None}), "Valid names: none.")
+
+
+async def test_blamed_node_that_repeats_itself_goes_to_a_human(model):
+    model.answers["a"] = lambda *_: "bad"
+    async with opened(graph_step(model.chain(), {"a": None, "c": blaming("a")})) as coordinator:
+        child = find_waiting(await coordinator.run(Task("Do it", id="r")))
+        await coordinator.accept(*child, value={"a": "typed"}, by="reviewer")
+        assert read_output(await coordinator.resume("r"))["c"] == "c(b(typed))"
+
+
+async def test_two_blames_keep_both_repairs(model):
+    model.errs("a")
+    model.answers["b"] = lambda user, is_hinted: f"{user} {'fine' if is_hinted else 'poor'}"
+
+    def both(output) -> bool:
+        if "poor" in output["c"]:
+            raise OutputRejected(HINT, blame="b")
+        return blaming("a")(output)
+
+    assert (
+        read_output(await run(model.chain(), {"a": None, "b": None, "c": both}))["c"]
+        == "c(good fine)"
+    )
+
+
+async def test_after_a_reviewer_keeps_the_blamed_node_the_accuser_is_reviewed(model):
+    model.answers["a"] = lambda *_: "bad"
+    async with opened(graph_step(model.chain(), {"a": None, "c": blaming("a")})) as coordinator:
+        child = find_waiting(await coordinator.run(Task("Do it", id="r")))
+        await coordinator.accept(*child, note="It is right.", by="reviewer")
+        result = await coordinator.resume("r")
+        assert result.status == "waiting", f"the run is {result.status}: {result.error}"
+        assert find_waiting(result)[1] == "c"
+
+
+async def test_blame_from_a_later_step_keeps_an_earlier_unlisted_node(model):
+    model.errs("b")
+    after = Step("after", lambda ctx: ctx.outputs["graph"]["c"], verifier=blaming("graph/b"))
+    async with opened(Pipeline([graph_step(model.chain(), {"b": None}), after])) as coordinator:
+        read_output(await coordinator.run(Task("Do it")))
+    assert model.calls["a"] == 1
+
+
+async def test_endless_blame_stops_at_a_limit(model):
+    model.answers["a"] = lambda *_: f"bad {model.calls['a']}"
+    assert find_waiting(await run(model.chain(), {"a": None, "c": blaming("a")}))[1] == "a"
+    assert model.calls["a"] == 3
+
+
+async def test_blames_that_renew_each_others_retries_stop_too(model):
+    """A new update of `a` gives `b` a new input, and so new retries."""
+    model.answers["a"] = lambda *_: f"a {model.calls['a']}"
+    model.answers["b"] = lambda *_: f"b {model.calls['b']}"
+
+    def alternates(output) -> bool:
+        raise OutputRejected(f"Again {model.calls['c']}.", blame="ab"[model.calls["c"] % 2])
+
+    checks = {"a": Node(max_retries=100), "b": Node(max_retries=100), "c": alternates}
+    assert not (await run(model.chain(), checks)).success
+    assert model.calls["c"] < 30

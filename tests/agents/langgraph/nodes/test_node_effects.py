@@ -1,0 +1,136 @@
+"""Checked nodes before, at and after effects."""
+
+import pytest
+
+from agentraft_ray import Task
+from agentraft_ray.agents import Node
+from agentraft_ray.testing.model_server import Reply
+from tests.agents.langgraph.nodes.graphs import (
+    HINT,
+    agent_step,
+    assert_failed,
+    bank,
+    blaming,
+    graph_step,
+    not_bad,
+    opened,
+    read_output,
+    run,
+)
+
+
+async def test_effect_in_a_checked_node_is_refused_before_it_starts(model):
+    paid, pay = bank()
+
+    async def b(state):
+        return {"b": await pay(state["a"])}
+
+    assert_failed(await run(model.chain(b=b), {"b": not_bad}), "acts=True")
+    assert paid == []
+    assert (
+        read_output(await run(model.chain(b=b), {"b": Node(not_bad, acts=True)}))["b"]
+        == "paid a(t)"
+    )
+
+
+async def test_rejected_update_of_an_acting_node_stops_the_run(model):
+    paid, pay = bank()
+    model.errs("a")
+
+    async def b(state):
+        return {"b": await pay(state["a"])}
+
+    result = await run(model.chain(b=b), {"b": Node(not_bad, acts=True)})
+    assert_failed(result, HINT)
+    assert (paid, len(result.effects), model.calls["c"]) == (["bad"], 1, 0)
+
+
+async def test_blame_across_a_payment_asks_before_a_second_one(model):
+    paid, pay = bank()
+    model.errs("a")
+
+    async def b(state):
+        return {"b": await pay(state["a"])}
+
+    result = await run(model.chain(b=b), {"a": None, "c": blaming("a")})
+    assert (result.status, paid) == ("waiting", ["bad"])
+
+
+async def test_tool_call_of_an_agent_is_checked_before_the_tool_runs(model):
+    paid, pay = bank()
+
+    def agent(_, is_hinted):
+        if model.last.body["messages"][-1]["role"] == "tool":
+            return "Done."
+        return Reply(tools=(("pay", {"amount": "good" if is_hinted else "bad"}),))
+
+    def calls_well(output) -> bool:
+        """Say good."""
+        return all(it["args"]["amount"] == "good" for it in output["messages"][-1].tool_calls)
+
+    model.answers["agent"] = agent
+    async with opened(
+        agent_step(model, pay, {"model": calls_well, "tools": not_bad})
+    ) as coordinator:
+        assert (read_output(await coordinator.run(Task("Pay"))), paid) == ("Done.", ["good"])
+
+
+async def test_listed_tool_node_does_not_repeat_an_effect_in_its_next_visit(model):
+    paid, pay = bank()
+    model.answers["agent"] = lambda *_: (
+        "Done." if model.calls["agent"] > 2 else Reply(tools=(("pay", {"amount": "7"}),))
+    )
+    async with opened(agent_step(model, pay, {"model": None, "tools": None})) as coordinator:
+        assert (read_output(await coordinator.run(Task("Pay"))), paid) == ("Done.", ["7"])
+
+
+async def test_check_of_a_tool_node_blames_the_model(model):
+    async def look_up(name: str) -> str:
+        """Look a name up."""
+        return f"found {name}"
+
+    def agent(_, is_hinted):
+        if model.last.body["messages"][-1]["role"] == "tool":
+            return model.last.body["messages"][-1]["content"]
+        return Reply(tools=(("look_up", {"name": "good" if is_hinted else "bad"}),))
+
+    model.answers["agent"] = agent
+    async with opened(
+        agent_step(model, look_up, {"model": None, "tools": blaming("model")})
+    ) as coordinator:
+        assert read_output(await coordinator.run(Task("Find it"))) == "found good"
+
+
+async def test_blame_across_a_payment_asks_before_it_goes_back(model):
+    paid, pay = bank()
+    model.errs("a")
+
+    async def b(state):
+        return {"b": await pay("bad") if state["a"] == "bad" else "nothing to pay"}
+
+    result = await run(model.chain(b=b), {"a": None, "c": blaming("a")})
+    assert (result.status, model.calls["a"], paid) == ("waiting", 1, ["bad"])
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected", "status"),
+    [
+        (["undone"], ["bad", "good"], "succeeded"),
+        (["yes", "continue"], ["bad", "good"], "succeeded"),
+        (["yes", "fail"], ["bad"], "failed"),
+        (["no"], ["bad"], "waiting"),  # The accuser's update goes to a reviewer.
+    ],
+)
+async def test_question_before_going_back_over_a_payment(model, answers, expected, status):
+    paid, pay = bank()
+    model.errs("a")
+
+    async def b(state):
+        return {"b": await pay(state["a"])}
+
+    async with opened(graph_step(model.chain(b=b), {"a": None, "c": blaming("a")})) as coordinator:
+        await coordinator.run(Task("Do it", id="r"))
+        for answer in answers:
+            await coordinator.answer("r", answer, by="clerk")
+            result = await coordinator.resume("r")
+    assert (paid, result.status) == (expected, status)

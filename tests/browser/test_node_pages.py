@@ -1,0 +1,38 @@
+"""Browser test for the checked nodes of a graph, in the monitor and the inbox."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("selenium")
+pytest.importorskip("langgraph")
+
+from agentraft_ray.testing.model_server import ModelServer
+from tests.agents.langgraph.nodes.graphs import Model
+
+CONTAINS = "return document.querySelector(arguments[0])?.innerText.includes(arguments[1])"
+
+
+def test_nodes_appear_as_steps(page, serve):
+    model = Model()
+    model.errs("a")
+    threaded = serve(pipelines={"letters": "tests.agents.langgraph.nodes.releases:second"})
+    server = threaded.run(ModelServer(model).__aenter__())
+    try:
+        inputs = {"url": server.base_url("openai")}
+        threaded.run(threaded.server.submit("letters", run_id="a", inputs=inputs))
+        page.driver.get(threaded.server.address.link)
+        page.click("a[data-run='a']")
+        page.until(CONTAINS, ".card.wait h2", "graph/b#1 is waiting for your approval")
+        page.until(CONTAINS, ".overview", "1 of 3 committed")
+        page.click("a.review")
+        page.until(CONTAINS, "main", "b(bad)")
+        page.screenshot("node-review")
+        page.click("[data-press=a]")
+        page.driver.get(f"{threaded.server.url}/#/run/a")
+        page.until(CONTAINS, "[data-kind=node][data-status=rolled_back]", "c#1")
+        page.click("[data-kind=node][data-name='c#1'] .toggle")
+        page.until(CONTAINS, "[data-kind=verdict][data-name*=traces_back]", "Say good.")
+        page.screenshot("nodes")
+    finally:
+        threaded.run(server.__aexit__(None, None, None))
