@@ -101,6 +101,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
             classifier. The fingerprint omits them.
         checks: The ids of the members of the step's own verifier, and of its type's validators.
             The fingerprint omits them.
+        node_checks: A digest for each checked node, of its name, checks and approvals. The
+            fingerprint omits them.
         check_names: The names of the step's checks, including the pipeline's. See `Plan.continues`.
         model: The only model of a prompt that generates text, or "". See `Step._only_model`. The
             fingerprint omits it.
@@ -132,6 +134,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     placeholders: tuple[str, ...] = ()
     checks: tuple[str, ...] = ()
     check_names: tuple[str, ...] = ()
+    node_checks: tuple[str, ...] = ()
     model: str = ""
     prompt_id: str = ""
     judges: int = 0
@@ -281,8 +284,9 @@ class Plan:
         )
         self.fingerprint = fingerprint_of(spec)
         self._checks = tuple((*spec.policies.checks, *step.checks) for step in spec.block)
-        self.definition_id = digest_of_parts(self.fingerprint, ascii(self._checks).encode())
-        self._check_names = {step.name: step.check_names for step in spec.block if step.check_names}
+        nodes = [(step.name, step.node_checks) for step in spec.block if step.node_checks]
+        all_checks = (self._checks, nodes) if nodes else self._checks
+        self.definition_id = digest_of_parts(self.fingerprint, ascii(all_checks).encode())
         self.has_voters = any(step.voters for step in spec.block)
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         certified = [k for k, step in enumerate(spec.block) if step.is_certified]
@@ -413,7 +417,7 @@ class Plan:
 
     def lacking_checks(self, admitted: Plan) -> dict[str, list[str]]:
         """Return the names of the checks that only `admitted` has, by the name of their step."""
-        if self._check_names == admitted._check_names:
+        if self.definition_id == admitted.definition_id:
             return {}
         present = {step.name: step.check_names for step in self._block}
         return {
@@ -498,6 +502,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "placeholders": (),
         "checks": (),
         "check_names": (),
+        "node_checks": (),
         "model": "",
         "prompt_id": "",
         "judges": 0,

@@ -39,6 +39,7 @@ __all__ = [
     "instance_fields",
     "is_frozen",
     "judges_identity",
+    "node_check_ids",
     "step_check_ids",
 ]
 
@@ -63,6 +64,16 @@ def step_check_ids(step: Step, output: OutputType) -> tuple[str, ...]:
     own = check_ids(verifier) if (verifier := _own_verifier(step)) else ()
     rules = _Description().of_type(output)
     return (*own, TYPE_CHECK + id_of(ascii(rules))) if rules else own
+
+
+def node_check_ids(step: Step) -> tuple[str, ...]:
+    """Return the `StepSpec.node_checks` of a step."""
+    ids = []
+    for key, node in step._nodes.items():
+        [inner] = node.block
+        own = check_ids(verifier) if (verifier := _own_verifier(inner)) else ()
+        ids.append(id_of(ascii((key, own, bool(inner.needs_approval), inner.approve_before))))
+    return tuple(sorted(ids))
 
 
 def _own_verifier(step: Step) -> Verifier | None:

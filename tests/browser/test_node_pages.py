@@ -7,6 +7,7 @@ import pytest
 pytest.importorskip("selenium")
 pytest.importorskip("langgraph")
 
+from agentraft_ray.client import Decision
 from agentraft_ray.testing.model_server import ModelServer
 from tests.agents.langgraph.nodes.graphs import Model
 
@@ -25,14 +26,14 @@ def test_nodes_appear_as_steps(page, serve):
         page.click("a[data-run='a']")
         page.until(CONTAINS, ".card.wait h2", "graph/b#1 is waiting for your approval")
         page.until(CONTAINS, ".overview", "1 of 3 committed")
-        page.click("a.review")
-        page.until(CONTAINS, "main", "b(bad)")
-        page.screenshot("node-review")
-        page.click("[data-press=a]")
-        page.driver.get(f"{threaded.server.url}/#/run/a")
+        client = threaded.server.services.client
+        [wait] = threaded.run(client.view("a")).child_waits
+        threaded.run(client.decide(Decision(wait.run_id, wait.id, "accept", by="reviewer")))
         page.until(CONTAINS, "[data-kind=node][data-status=rolled_back]", "c#1")
         page.click("[data-kind=node][data-name='c#1'] .toggle")
         page.until(CONTAINS, "[data-kind=verdict][data-name*=traces_back]", "Say good.")
         page.screenshot("nodes")
+        page.click("a.review")
+        page.until(CONTAINS, "main", "graph/b#1: ")
     finally:
         threaded.run(server.__aexit__(None, None, None))

@@ -18,7 +18,6 @@ from agentraft_ray.errors import NonRetryableError
 PLACES = ("step", "call", "nested call", "effect")
 TASKS = ("same", "new inputs", "new name", "one more child")
 TARGETS = ("own child", "earlier child", "earlier step", "any")
-VERIFIER_FAULTS = 3  # A blame that names no valid target is a fault, so the check runs again.
 
 
 class Scenario:
@@ -41,7 +40,7 @@ class Scenario:
     def limit(self):
         """The blames that the limits allow: each rollback renews those of the step's children."""
         rounds = self.max_rollbacks + 1
-        return rounds * (rounds * self.width + self.max_retries + VERIFIER_FAULTS)
+        return rounds * (rounds * self.width + self.max_retries + 1)
 
     async def start_children(self, ctx):
         count = self.width + (ctx.attempt if self.tasks == "one more child" else 0)
@@ -55,7 +54,7 @@ class Scenario:
         if self.place == "nested call":
             work = partial(ctx.call, work, name="inner")
         if self.place == "effect":
-            outputs = await ctx.once("outer", work)
+            outputs = await ctx.once(ctx.step_name, work)
         else:
             outputs = await (work() if self.place == "step" else ctx.call(work, name="outer"))
         if self.blames_in_code and ctx.step_name == "last":

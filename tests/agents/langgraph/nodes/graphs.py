@@ -126,7 +126,7 @@ def assert_failed(result, *words):
 
 def find_waiting(result):
     """Return the run and the step in which a run waits."""
-    assert result.status == "waiting"
+    assert result.status == "waiting", result.error or result.output
     return result.waits[0].children[-1]
 
 
