@@ -12,6 +12,7 @@ import pytest
 from agents import Agent as OpenAIAgent
 from agents import GuardrailFunctionOutput, Runner, function_tool, output_guardrail
 from langchain.agents import create_agent
+from langchain_core.documents import Document
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, StateGraph
 from pydantic import BaseModel
@@ -446,3 +447,24 @@ async def test_error_of_a_tool_is_no_parse_error(desk: Desk) -> None:
 
     assert (await desk.run(make_graph_of(answer), verifier=None)).output == "In stock."
     assert len(desk.bodies()) == 1
+
+
+class Typed(TypedDict, total=False):
+    messages: Any
+    sources: list[Document]
+    report: Report
+
+
+async def test_author_of_a_structured_output_is_found(desk: Desk) -> None:
+    async def write(state: Typed) -> Typed:
+        reply = await ChatOpenAI(model="m").ainvoke("Go")
+        return {"report": Report.model_validate_json(reply.text)}
+
+    async def label(state: Typed) -> Typed:
+        await ChatOpenAI(model="critic").ainvoke("Sales")
+        return {}
+
+    desk.answer = lambda body: json.dumps({"text": DRAFT + " [1]" * (HINT in body)})
+    graph = StateGraph(Typed).add_sequence([write, label]).add_edge(START, "write")
+    assert (await desk.run(agents.langgraph(graph.compile(), output="report"))).success
+    assert desk.quotes == [False, True]

@@ -22,7 +22,7 @@ from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part
 from agentraft_ray.checkpoint._log.traces import traced_call
-from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
+from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import REPETITION_NOTICE
 
@@ -133,8 +133,11 @@ def _forms_of_reply(text: str, declared: OutputType) -> Iterator[object]:
         return
     yield data
     for kind in declared.classes if isinstance(data, dict) else ():
-        with suppress(OutputMismatch):
-            yield OutputType.of_annotation(kind).validate(data, "")
+        try:
+            instance = OutputType.of_annotation(kind).validate(data, "")
+        except Exception:  # noqa: BLE001, S112 - the constructor of an unrelated class may raise anything
+            continue
+        yield instance
 
 
 def _narrow(replies: list[_Reply], speaker: Speaker) -> list[_Reply]:
