@@ -103,7 +103,7 @@ _NOT_REPRODUCED = {
     "--step",
     multiple=True,
     metavar="NAME",
-    help="A step in which to inject faults. May be repeated (default: all).",
+    help="A step, or STEP/NODE, in which to inject faults. May be repeated (default: all).",
 )
 @click.option(
     "--detect",

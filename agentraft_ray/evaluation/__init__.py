@@ -17,7 +17,7 @@ from agentraft_ray.evaluation._faults.fault import (
 )
 from agentraft_ray.evaluation._faults.library import FAULTS
 from agentraft_ray.evaluation._faults.report import EvaluationReport
-from agentraft_ray.evaluation._faults.summary import Comparison, EvaluationSummary
+from agentraft_ray.evaluation._faults.summary import Comparison, EvaluationSummary, NodeResult
 from agentraft_ray.evaluation._faults.trials import Trial
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
 from agentraft_ray.evaluation._measurement.report import Ranking, VerifierReport
@@ -41,6 +41,7 @@ __all__ = [
     "Fault",
     "FaultContext",
     "FaultSite",
+    "NodeResult",
     "PolicyOutcomes",
     "PolicyResult",
     "Ranking",

@@ -39,6 +39,7 @@ class Scope:
         is_generated: Whether this node is a model call, contains one, or has spent tokens.
         cost: The usage of this call, excluding the traced calls inside it, or None if this node is
             not in the trace.
+        node: See `CallDetails.node`. An adapter sets it, and inner scopes inherit it.
         reply: The encoded text of the latest model call inside this node, or None.
     """
 
@@ -58,6 +59,7 @@ class Scope:
         "is_in_guard",
         "is_pinned",
         "is_sequential",
+        "node",
         "path",
         "reply",
     )
@@ -76,6 +78,7 @@ class Scope:
         self._open_calls = 0
         self.is_generated = False
         self.cost: Cost | None = None
+        self.node: str = "" if parent is None else parent.node
         self.reply: bytes | None = None
         self._key = b""
         self._ordinal = 0

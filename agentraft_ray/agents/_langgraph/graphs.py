@@ -296,6 +296,9 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             place = visits.enter(invocation.place, name, step, path)
             identity += tuple(visits.list_repairs(place))
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
+        # A graph that code invokes has no name in `checks=`, so it counts as its caller's node.
+        if invocation.scope.ancestors[0] in run.graph_scopes:
+            scope.node = f"{scope.node}/{name}" if scope.node else name
         calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
             "before", name, stops, [call_key(call["name"], call["args"]) for call in calls]

@@ -203,7 +203,8 @@ async def evaluate(
         faults: The faults, or the names of built-in ones. Defaults to `FAULTS`.
         errors: Labelled outputs or their JSONL file. The wrong ones are replayed through the
             checks, as are those of a finished batch, and reported apart from injected faults.
-        steps: The names of the steps in which to inject faults. Defaults to all steps.
+        steps: The names of the steps in which to inject faults, or of a graph's nodes as
+            "step/node". Defaults to all steps.
         mode: "full", or "detect" to check only whether the verifiers and guards detect each fault.
             That mode makes no model call for the agent after the clean run.
         scorer: A sync or async function that returns True for a correct run. Its parameters are
@@ -414,7 +415,9 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
             f"name must be 1 to 48 letters, digits, underscores or hyphens, got {campaign.name!r}."
         )
     if unknown := sorted(
-        step for step in experiment.steps or () if compiled.plan.index_of(step) is None
+        name
+        for name in experiment.steps or ()
+        if all(compiled.plan.index_of(step) is None for step in (name, name.partition("/")[0]))
     ):
         raise InvalidConfig(
             f"steps contains names that are not steps of pipeline {compiled.pipeline.name!r}: "

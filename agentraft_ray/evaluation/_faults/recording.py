@@ -37,6 +37,7 @@ from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._worker.check_ids import TYPE_CHECK
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
@@ -93,6 +94,12 @@ class Site:
             to the start of the outermost child.
         child_name: The name by which a check blames that outermost child.
         caller: The agent and prompt of a model call; see `Callers`.
+        node: The node of a graph that contains the site, by its name in ``checks=``, or "".
+        graph_step: The step of a child run that has that graph, or "" if `step` has it.
+        is_listed: Whether ``checks=`` lists the node.
+        has_check: Whether the node has a check or a vote.
+        source: For an output that is the reply of a node's model, the name of that model.
+        is_derived: Whether the output follows from calls or updates that have their own sites.
     """
 
     kind: FaultSite
@@ -104,6 +111,23 @@ class Site:
     child: tuple[Recording, Site] | None = None
     child_name: str = ""
     caller: str = ""
+    node: str = ""
+    graph_step: str = ""
+    is_listed: bool = False
+    has_check: bool = False
+    source: str = ""
+    is_derived: bool = False
+
+    @property
+    def is_update(self) -> bool:
+        """Whether the site's value is the update of a node."""
+        is_output = self.kind in ("step_output", "all_voters")
+        return is_output and bool(self.node) and not self.source
+
+    @property
+    def reported_child(self) -> str:
+        """The `Trial.child` of the site. A report shows a node's child run as that node."""
+        return self.graph_step if self.node else self.child_step
 
     @property
     def child_step(self) -> str:
@@ -523,7 +547,7 @@ class Recording:
         if site.call.details.view is None:
             assert site.call.output is not None
             return site.call.output.data or b""
-        return encode_output(reply_of(call) if site.kind == "model_response" else call.result)
+        return encode_output(_reply_at(site) if site.kind == "model_response" else call.result)
 
     def may_have_rules(self, site: Site) -> bool:
         """Return True if a guard's rules may block the effect at a site.
@@ -590,7 +614,29 @@ class Recording:
             == (wanted.name, wanted.arguments, "succeeded")
         ]
 
-    def _sites_of(self, step: int) -> Iterator[Site]:
+    def _sites_of(self, step: int, node: str = "") -> Iterator[Site]:
+        """Yield the sites of a step. `node` is its name if the run is a visit of a checked node."""
+        name = self.plan.name(step)
+        sites = list(self._call_sites(step, node))
+        cut = self._cuts[self._first_record_of_output(step)]
+        output = Site(kind="step_output", step=step, label=name, cut=cut, node=node)
+        answers = [] if node else [site for site in sites if self._is_output(site)]
+        sites = [site for site in sites if site not in answers]
+        if answers:  # A fault in this reply is injected at the output.
+            last = answers[-1]
+            output = dataclasses.replace(output, node=last.node, source=last.node and last.name)
+        elif not node and any(site.is_listed and not site.graph_step for site in sites):
+            # The output consists of the nodes' updates, and follows their checks.
+            output = dataclasses.replace(output, is_derived=True)
+        sites.append(output)
+        if self.plan.step(step).votes:
+            label = f"{name}/all voters"
+            sites.append(Site(kind="all_voters", step=step, label=label, cut=cut, node=node))
+        if not self._calls(step):
+            sites.append(Site(kind="infrastructure", step=step, label=name, cut=cut, node=node))
+        yield from sites if node else _group_by_node(name, sites)
+
+    def _call_sites(self, step: int, node: str) -> Iterator[Site]:
         name = self.plan.name(step)
         calls = self._calls(step)
         counts = Counter[str]()
@@ -603,17 +649,8 @@ class Recording:
             assert call.details is not None
             if (child := self._child_of(call)) and effects.isdisjoint(enclosing_paths(call.path)):
                 counts[call.details.name] += 1
-                for site in child.sites:
-                    yield Site(
-                        kind=site.kind,
-                        step=step,
-                        label=f"{name}/{call.details.name}.{counts[call.details.name]}/{site.label}",
-                        cut=self._cuts[starts[position]],
-                        call=site.call,
-                        child=site.child or (child, site),
-                        child_name=call.child.name if call.child else "",
-                        caller=site.caller,
-                    )
+                label = f"{name}/{call.details.name}.{counts[call.details.name]}"
+                yield from child._as_child(call, step, label, self._cuts[starts[position]])
             kind = _SITE_KINDS.get(call.details.kind)
             if (
                 kind is None
@@ -629,27 +666,48 @@ class Recording:
                 continue
             counts[call.details.name] += 1
             began = starts[position] if call.kind == "effect" else -1
-            label = f"{name}/{call.details.name}.{counts[call.details.name]}"
-            cut = self._cuts[position if began < 0 else began]
-            site = Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
+            site = Site(
+                kind=kind,
+                step=step,
+                label=f"{name}/{call.details.name}.{counts[call.details.name]}",
+                cut=self._cuts[position if began < 0 else began],
+                call=call,
+                began=began,
+                node=node or call.details.node,
+            )
             if kind != "model_response":
                 yield site
-            elif not self._is_final_answer(step, call):
-                yield dataclasses.replace(site, caller=callers.name(call, ""))
+            elif _reply_at(site) != "":
+                yield dataclasses.replace(site, caller=callers.name(call, site.node))
             if call.kind == "effect":
                 yield dataclasses.replace(site, kind="effect")
             yield dataclasses.replace(site, kind="infrastructure")
-        cut = self._cuts[self._first_record_of_output(step)]
-        yield Site(kind="step_output", step=step, label=name, cut=cut)
-        if self.plan.step(step).votes:
-            yield Site(kind="all_voters", step=step, label=f"{name}/all voters", cut=cut)
-        if not calls:
-            yield Site(kind="infrastructure", step=step, label=name, cut=cut)
 
-    def _is_final_answer(self, step: int, call: CallRecorded) -> bool:
-        """Return True if a model response has no text, or its text is the step's output."""
-        reply = reply_of(traced_call(call, 0, is_repeat=False))
-        return reply in ("", decode_output(self.output(step)))
+    def _as_child(self, call: CallRecorded, step: int, label: str, cut: int) -> Iterator[Site]:
+        """Yield this run's sites as sites of the parent's step that has made `call`."""
+        is_visit = call.child is not None and call.child.is_node
+        spec = self.plan.step(0)
+        has_check = bool(spec.votes) or any(not it.startswith(TYPE_CHECK) for it in spec.checks)
+        for site in self._sites_of(0, self.plan.name(0)) if is_visit else self.sites:
+            graph_step = site.graph_step or self.plan.name(site.step)
+            yield dataclasses.replace(
+                site,
+                step=step,
+                label=f"{label}/{site.label}",
+                cut=cut,
+                began=-1,
+                child=site.child or (self, site),
+                child_name=call.child.name if call.child else "",
+                graph_step=graph_step if site.node and not is_visit else "",
+                is_listed=site.is_listed or is_visit,
+                has_check=has_check if is_visit else site.has_check,
+            )
+
+    def _is_output(self, site: Site) -> bool:
+        """Return True for a model's response in this run whose text is the step's output."""
+        if site.kind != "model_response" or site.child is not None:
+            return False
+        return bool(_reply_at(site) == decode_output(self.output(site.step)))
 
     @cached_property
     def _starts(self) -> dict[bytes, int]:
@@ -702,6 +760,34 @@ _SITE_KINDS: dict[str, FaultSite] = {
     "tool": "tool_result",
     "effect": "effect_arguments",
 }
+
+
+def _reply_at(site: Site) -> Any:
+    assert site.call is not None
+    call = traced_call(site.call, 0, is_repeat=False)
+    return reply_of(call, prefers_arguments=bool(site.node))
+
+
+def _group_by_node(step: str, sites: list[Site]) -> Iterator[Site]:
+    """Give the sites of a graph's nodes labels that stay the same when a node gets a check."""
+    own = [site for site in sites if site.node and not site.graph_step]
+    listed = {site.node: site.has_check for site in own if site.is_listed}
+    calling = {site.node for site in own if site.call is not None}
+    counts = Counter[tuple[str, str, str]]()
+    for site in sites:
+        if not site.node or site.graph_step:
+            yield site
+            continue
+        kind = "model_response" if site.source else site.kind
+        name = site.name or site.source or ("all voters" if kind == "all_voters" else "update")
+        counts[site.node, name, kind] += 1
+        yield dataclasses.replace(
+            site,
+            label=f"{step}/{site.node}/{name}.{counts[site.node, name, kind]}",
+            is_listed=site.node in listed,  # The calls of a node that acts are in the graph's run.
+            has_check=listed.get(site.node, False),
+            is_derived=site.is_update and site.node in calling,
+        )
 
 
 def is_same_effect(recorded: CallRecorded, name: str, digest: bytes) -> bool:

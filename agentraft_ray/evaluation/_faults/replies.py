@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.traces import traced_call
@@ -104,11 +105,11 @@ class Callers:
     """The names that tell apart the uses of one model in one step.
 
     A use is an agent, and one of its prompts. Prompts contain a task's data, so they are numbered
-    in the order of their first use.
+    in the order of their first use. Each visit of a graph's node starts again at 1.
     """
 
     def __init__(self) -> None:
-        self._prompts = defaultdict[tuple[str, ...], list[str]](list)
+        self._prompts = defaultdict[tuple[bytes, str, str], list[str]](list)
         self._conversations: dict[bytes, str] = {}
 
     def name(self, record: CallRecorded, node: str) -> str:
@@ -119,7 +120,8 @@ class Callers:
         if details.conversation:  # A later request shows only its new messages.
             prompt = self._conversations.setdefault(details.conversation, prompt)
         agent = "" if details.agent == node.rpartition("/")[2] else details.agent
-        prompts = self._prompts[node, agent, details.name]
+        visit = record.path[:-SEGMENT_BYTES] if node else b""
+        prompts = self._prompts[visit, agent, details.name]
         if prompt not in prompts:
             prompts.append(prompt)
         number = prompts.index(prompt) + 1

@@ -87,6 +87,8 @@ class EvaluationReport:
         """Return why the rate of undetected faults fails `max_silent_rate`, or None if it passes.
 
         The limit applies to each of `summary.places`, so easy faults cannot hide a blind spot.
+        Each node of a graph has its own places.
+
         Inconclusive trials and unusable tasks count as undetected. An evaluation also fails if it
         ended early, or if a selected step, effect, argument or category has no trial.
 
@@ -98,11 +100,14 @@ class EvaluationReport:
                 f"max_silent_rate must be between 0 and 1, got {max_silent_rate}. Write 5 % as "
                 "0.05."
             )
-        for place in self.summary.places:
+        # A graph's output follows from its nodes, so a node is the better place for a check.
+        for place in sorted(
+            self.summary.places, key=lambda at: at.category != "actions" and not at.node
+        ):
             if place.worst_case > max_silent_rate:
                 doubt = f", and {place.inconclusive:,} inconclusive" if place.inconclusive else ""
                 return (
-                    f"{place.name} in step {place.step}: {place.silent:,} of "
+                    f"{place.description}: {place.silent:,} of "
                     f"{place.trials + place.inconclusive:,} faults "
                     f"were {silent_word(self.evaluation)}{doubt}. The rate counts as "
                     f"{percent(place.worst_case)} %, above the limit of "

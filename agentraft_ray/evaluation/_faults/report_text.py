@@ -16,10 +16,11 @@ from agentraft_ray.evaluation._faults.summary import (
     Cell,
     Comparison,
     EvaluationSummary,
+    NodeResult,
     Outcomes,
     Place,
 )
-from agentraft_ray.evaluation._faults.trials import Evaluation, Trial
+from agentraft_ray.evaluation._faults.trials import Evaluation, Trial, owner_name
 from agentraft_ray.taxonomy import CostView
 
 Table = list[list[str]]
@@ -114,7 +115,7 @@ def category_table(evaluation: Evaluation, summary: EvaluationSummary) -> Table:
     return rows if summary.unverified else [row[:-1] for row in rows]
 
 
-def counts_text(group: Cell | Place) -> str:
+def counts_text(group: Cell | Place | NodeResult) -> str:
     """Return the number of undetected faults among all trials of a group."""
     doubt = f", {group.inconclusive:,} inconclusive" if group.inconclusive else ""
     return f"{group.silent:,} of {group.trials + group.inconclusive:,}{doubt}"
@@ -147,9 +148,41 @@ def outcome_table(verified: Outcomes, unverified: Outcomes | None) -> Table:
     ]
 
 
-def catchers(cell: Cell) -> str:
+def catchers(cell: Cell | NodeResult) -> str:
     """Return the verifiers and guard rules that caught the faults in a group of trials."""
     return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
+
+
+def node_table(summary: EvaluationSummary, word: str) -> Table:
+    """Return the results in each node of a graph."""
+    rows = [
+        [it.step, it.node, "yes" if it.has_check else "no", counts_text(it), catchers(it)]
+        for it in summary.nodes
+    ]
+    return [["step", "node", "check", word, "caught by"], *rows]
+
+
+def node_advice(summary: EvaluationSummary) -> Iterator[tuple[str, str]]:
+    """Yield sentences on the nodes that need a check, each with a line to paste or ""."""
+    for step, line in summary.missing_checks.items():
+        yield f"These nodes of step {step} need a check. Add them to langgraph():", line
+    if summary.missing_checks:
+        yield "A check such as def check(output, state) receives the node's update and input.", ""
+    if weak := [it.node for it in summary.nodes if it.is_blind and it.has_check]:
+        yield f"The checks of these nodes let faults through: {', '.join(weak)}.", ""
+    if unsure := [it.node for it in summary.nodes if it.unnoticed and not it.silent]:
+        yield (
+            (
+                f"No check objected to faults in {', '.join(unsure)}, but the trials cannot tell "
+                "whether they did harm."
+            ),
+            "",
+        )
+
+
+def place_owner(place: Place) -> str:
+    """Return the step of a place, and its node if it has one."""
+    return f"{place.step}/{place.node}" if place.node else place.step
 
 
 def cost_table(summary: EvaluationSummary) -> Table:
@@ -252,10 +285,10 @@ def differences(text: str, other: str) -> list[tuple[str, bool]]:
 
 def site_text(trial: Trial) -> str:
     """Return where a fault was injected."""
-    return (
-        f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step "
-        f"{trial.step}{trial.child and f'/{trial.child}'}, task {trial.task_id}"
-    )
+    site = "output" if trial.node and trial.site == "step_output" else trial.site.replace("_", " ")
+    owner = owner_name(trial.step, trial.child, trial.node)
+    child = f"/{trial.child}" if trial.child and not trial.node else ""
+    return f"{site}{trial.call and f' of {trial.call}'} in {owner}{child}, task {trial.task_id}"
 
 
 def example_fields(trial: Trial) -> list[tuple[str, str]]:
@@ -331,6 +364,7 @@ def render_text(
         *map(_paragraph, alerts(evaluation, summary)),
         *map(_paragraph, real_errors(evaluation, summary)),
         *([_paragraph(blame(summary))] if summary.blame else []),
+        *_nodes(summary, word),
         *_weak_places(summary, word),
         *_matrix(summary, word),
         *(
@@ -361,9 +395,21 @@ def render_text(
     return "\n\n".join(blocks)
 
 
+def _nodes(summary: EvaluationSummary, word: str) -> Iterator[str]:
+    if summary.nodes:
+        yield table_text(node_table(summary, word))
+    lines = []
+    for sentence, code in node_advice(summary):
+        lines.append(_paragraph(sentence))
+        if code:
+            lines.append(f"  {one_line(code)}")
+    if lines:
+        yield "\n".join(lines)
+
+
 def _weak_places(summary: EvaluationSummary, word: str) -> Iterator[str]:
     rows = [
-        [place.step, place.name, counts_text(place)]
+        [place_owner(place), place.name, counts_text(place)]
         for place in summary.places
         if place.category == "actions" or place.silent or place.inconclusive
     ]

@@ -139,6 +139,8 @@ class Results:
         coverage = self._coverage
         if arguments := coverage.arguments - coverage.tested:
             yield f"No trial changed these arguments: {_format_names(arguments)}."
+        if nodes := coverage.nodes - coverage.tested - coverage.parts:
+            yield f"No trial changed a value in {_format_names(nodes)}."
         wanted = {
             fault.name
             for fault in experiment.faults

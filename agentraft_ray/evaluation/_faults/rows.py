@@ -9,7 +9,7 @@ import shlex
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -64,9 +64,11 @@ from agentraft_ray.evaluation._faults.trials import (
     Trial,
     TrialRun,
     category_of,
+    owner_name,
     parts_at,
     place_name,
 )
+from agentraft_ray.evaluation._faults.updates import change_update, visible_part
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, CostView
 
@@ -130,6 +132,19 @@ class Experiment:
         is_detectable = kind not in ("model_response", "tool_result") and fault.disruption is None
         return kind in fault.sites and (self.mode == "full" or is_detectable)
 
+    def applies(self, fault: Fault, site: Site) -> bool:
+        """Return True if this evaluation injects `fault` at a site."""
+        if self.mode == "detect":
+            return site.child is None and self.injects(fault, site.kind)
+        # The reply from which the output follows receives this fault, before its node's check.
+        is_repeated = site.is_derived and "model_response" in fault.sites
+        is_impossible = site.child is not None and fault.disruption == "killed_worker"
+        return self.injects(fault, site.kind) and not is_repeated and not is_impossible
+
+    def selects(self, step: str, site: Site) -> bool:
+        """Return True if `steps` includes a site's step, or its node as "step/node"."""
+        return self.steps is None or not self.steps.isdisjoint((step, f"{step}/{site.node}"))
+
 
 class Coverage(msgspec.Struct, omit_defaults=True):
     """The names of the things that tasks contain, and of those that their trials have tested.
@@ -137,7 +152,8 @@ class Coverage(msgspec.Struct, omit_defaults=True):
     Attributes:
         parts: The parts of the clean runs that need a trial; see `parts_at`.
         arguments: The arguments that faults should change, as "effect(argument)".
-        tested: The parts and arguments that have a trial.
+        nodes: The nodes of graphs that have a site, as `owner_name` returns them.
+        tested: The parts, arguments and nodes that have a trial.
         faults: The faults that have a trial.
         uncovered: The parts in which no fault can be injected.
         tools: The tools that have run.
@@ -147,6 +163,7 @@ class Coverage(msgspec.Struct, omit_defaults=True):
 
     parts: set[str] = set()
     arguments: set[str] = set()
+    nodes: set[str] = set()
     tested: set[str] = set()
     faults: set[str] = set()
     uncovered: set[str] = set()
@@ -393,17 +410,12 @@ class _Work:
     def _candidates(self, recording: Recording) -> list[_Candidate]:
         experiment = self._experiment
         plan = self._compiled.plan
-        sites = [
-            site
-            for site in recording.sites
-            if experiment.steps is None or plan.name(site.step) in experiment.steps
-        ]
+        sites = [site for site in recording.sites if experiment.selects(plan.name(site.step), site)]
         return [
             _Candidate(site, fault, experiment.seed + repeat, argument)
             for site in sites
             for fault in experiment.faults
-            if experiment.injects(fault, site.kind)
-            if not site.child or (experiment.mode == "full" and fault.disruption != "killed_worker")
+            if experiment.applies(fault, site)
             for argument in (
                 leaves_of(decode_output(recording.value(site)))
                 if site.kind == "effect_arguments" and not fault.disruption
@@ -529,7 +541,10 @@ class _Work:
             values = leaves_of(decode_output(clean.value(site)))[argument] if argument else []
             required = "" if all(value in _EMPTY for value in values) else argument
             step = self._compiled.plan.name(site.step)
-            yield from parts_at(category, step, site.name, required, site.child_step)
+            yield from parts_at(category, step, site.name, required, site.reported_child)
+            # A check that no trial reaches is untested, unless the node's update is empty.
+            if site.has_check and category == "outputs" and self._values_at(clean, site)[0]:
+                yield self._owner(site)
         names = self._experiment.steps
         faults = self._experiment.faults
         if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
@@ -615,6 +630,7 @@ class _Work:
         coverage = result.coverage
         coverage.parts.update(self._parts(clean, candidates))
         coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
+        coverage.nodes = {self._owner(it.site) for it in candidates if it.site.node}
         coverage.uncovered = set(self._describe_uncovered(clean))
         if experiment.max_trials:  # Otherwise, consecutive trials share their replayed part.
             Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
@@ -648,6 +664,8 @@ class _Work:
         for trial in result.trials:
             coverage.faults.add(trial.fault)
             coverage.tested.add(f"{trial.call}({trial.argument})")
+            if trial.category != "infrastructure":
+                coverage.tested.add(owner_name(trial.step, trial.child, trial.node))
             coverage.tested.update(
                 parts_at(trial.category, trial.step, trial.call, trial.argument, trial.child)
             )
@@ -664,11 +682,15 @@ class _Work:
             site.kind,
             site.name,
             argument,
-            site.child_step,
-            site.caller,
+            child=site.reported_child,
+            caller=site.caller,
+            node=site.node,
             is_disruption=bool(fault.disruption),
         )
-        return f"{name} in step {self._compiled.plan.name(site.step)}"
+        return f"{name} in {self._owner(site)}"
+
+    def _owner(self, site: Site) -> str:
+        return owner_name(self._compiled.plan.name(site.step), site.reported_child, site.node)
 
     def _plan(self, clean: Recording, injection: Injection) -> None:
         """Count a trial as one retry of its step. A changed value also reaches the later steps."""
@@ -753,6 +775,8 @@ class _Work:
         after = change(before)
         if after is NOT_APPLICABLE or not _can_occur(site, before, after):
             return None
+        if site.is_update:
+            return Injection(site, step, None, before, after, change=partial(change_update, change))
         if site.call is not None or site.child is not None:
             return Injection(site, step, None, before, after, change=change)
         try:
@@ -788,6 +812,8 @@ class _Work:
             except OutputMismatch:  # a stored run has an output of an older type
                 before = decode_output(clean.value(site))
                 others = []
+            if site.is_update:
+                before, *others = map(visible_part, (before, *others))
             self._values[key] = before, others, clean.earlier_results(site), clean.seen_before(site)
         return self._values[key]
 
@@ -812,7 +838,9 @@ class _Work:
             id=trial_id,
             task_id=self._case.task_id,
             step=injection.step,
-            child=site.child_step,
+            child=site.reported_child,
+            node=site.node,
+            has_check=site.has_check,
             site=site.kind,
             call=site.name,
             caller=site.caller,

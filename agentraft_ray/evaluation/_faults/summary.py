@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import json
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,6 +26,7 @@ from agentraft_ray.evaluation._faults.trials import (
     Trial,
     TrialOutcome,
     TrialRun,
+    owner_name,
     place_name,
 )
 from agentraft_ray.taxonomy import CostView
@@ -35,6 +38,7 @@ __all__ = [
     "CellChange",
     "Comparison",
     "EvaluationSummary",
+    "NodeResult",
     "Outcomes",
     "Place",
     "RateChange",
@@ -99,6 +103,7 @@ class Place:
     Attributes:
         category: The category of the faults.
         step: The step.
+        node: The node of the step's graph, or "".
         name: A description such as "refund(amount)" or "step output".
         trials: The number of conclusive trials.
         inconclusive: The number of inconclusive trials.
@@ -110,12 +115,54 @@ class Place:
 
     category: Category
     step: str
+    node: str = ""
     name: str
     trials: int
     inconclusive: int
     silent: int
     silent_rate: Estimate
     worst_case: float
+
+    @property
+    def description(self) -> str:
+        """The name with its step or node, such as "step output in step reply"."""
+        return f"{self.name} in {owner_name(self.step, '', self.node)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeResult:
+    """The results of changing the replies, tool results or updates in all visits of one node.
+
+    Wrong actions are not included, because a guard must stop them before the node has ended.
+
+    Attributes:
+        step: The step that runs the graph, followed by "/" and a child run's step if that has it.
+        node: The name of the node in ``checks=``.
+        has_check: Whether the node has a check or a vote of its own.
+        acts: Whether the node has performed an effect.
+        trials: The number of conclusive trials.
+        inconclusive: The number of other trials.
+        silent: The number of undetected faults.
+        silent_rate: `silent` as a share of `trials`.
+        unnoticed: The number of inconclusive trials in which nothing has objected.
+        caught_by: The number of faults that each check has caught, also in a later node.
+    """
+
+    step: str
+    node: str
+    has_check: bool
+    acts: bool
+    trials: int
+    inconclusive: int
+    silent: int
+    silent_rate: Estimate
+    unnoticed: int
+    caught_by: dict[str, int]
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether faults of this node have shipped, or may have."""
+        return bool(self.silent or self.unnoticed)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +179,9 @@ class EvaluationSummary:
         real_errors: The outcomes of labelled wrong outputs, by their population.
         blame: The number of trials with each value of `TrialRun.blame`.
         places: The results at each place, by category and then worst first.
+        nodes: The results in each node of a graph, with the most undetected faults first.
+        missing_checks: For each step with a graph, the ``checks=`` argument that lists the nodes
+            which have no check, and whose faults have shipped or may have.
         matrix: The results of each kind of fault in each step.
         false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
             objected, among the runs that are not known to contain an error.
@@ -156,6 +206,8 @@ class EvaluationSummary:
     real_errors: dict[str, Outcomes]
     blame: dict[str, int]
     places: tuple[Place, ...]
+    nodes: tuple[NodeResult, ...]
+    missing_checks: dict[str, str]
     matrix: tuple[Cell, ...]
     false_alarm_rate: Estimate
     false_alarms: dict[str, int]
@@ -213,13 +265,35 @@ class _Tally:
         }
 
 
+class _NodeTally(_Tally):
+    """The outcomes of the faults that a node's check could catch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.has_check = self.acts = False
+        self.unnoticed = 0
+
+    def note(self, trial: Trial) -> None:
+        run = trial.verified
+        self.has_check |= trial.has_check
+        self.acts |= trial.category == "actions"
+        if trial.category != "outputs":
+            return
+        self.add(trial.task_id, run.outcome)
+        if run.outcome == "inconclusive":
+            self.unnoticed += run.caught is None
+        elif run.caught and not is_silent(run):
+            self.caught_by[run.caught.by] += 1
+
+
 class _Tallies:
     """The counts of all trials, from one pass that keeps only a few examples."""
 
     def __init__(self, trials: Iterable[Trial]) -> None:
         self.verified = defaultdict[Category, _Tally](_Tally)
         self.unverified = defaultdict[Category, _Tally](_Tally)
-        self.places = defaultdict[tuple[Category, str, str], _Tally](_Tally)
+        self.places = defaultdict[tuple[Category, str, str, str], _Tally](_Tally)
+        self.nodes = defaultdict[tuple[str, str], _NodeTally](_NodeTally)
         self.cells = defaultdict[tuple[str, str], _Tally](_Tally)
         self.examples: dict[tuple[str, str, str], Trial] = {}
         self.spent = self.recovery = CostView()
@@ -235,13 +309,18 @@ class _Tallies:
             trial.site,
             trial.call,
             trial.argument,
-            trial.child,
-            trial.caller,
+            child=trial.child,
+            caller=trial.caller,
+            node=trial.node,
             is_disruption=trial.is_disruption,
         )
+        step = f"{trial.step}/{trial.child}" if trial.node and trial.child else trial.step
         cell = self.cells[trial.step, trial.fault]
-        for tally in (self.verified[category], self.places[category, trial.step, place], cell):
+        at_place = self.places[category, step, trial.node, place]
+        for tally in (self.verified[category], at_place, cell):
             tally.add(trial.task_id, run.outcome)
+        if trial.node:
+            self.nodes[step, trial.node].note(trial)
         self.spent += run.spent
         if trial.unverified:
             self.unverified[category].add(trial.task_id, trial.unverified.outcome)
@@ -252,7 +331,7 @@ class _Tallies:
             self.recovery += run.extra
         if is_silent(run):
             self.wrong_actions += trial.is_wrong_action
-            key = trial.step, trial.fault, trial.argument and place
+            key = trial.step, trial.fault, place if trial.argument else trial.node
             if trial.is_wrong_action > self.examples.setdefault(key, trial).is_wrong_action:
                 self.examples[key] = trial
         elif run.caught and run.outcome != "inconclusive":
@@ -287,6 +366,7 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
         count = found.cells[trial.step, trial.fault].counts[silent]
         return trial.category != "actions", not trial.is_wrong_action, -count
 
+    nodes = _nodes(found, silent)
     return EvaluationSummary(
         silent_rates={
             name: verified[name].rates[silent] if name in verified else clustered_rate(())
@@ -299,6 +379,8 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
         real_errors={name: it.outcomes(OUTCOMES["detect"]) for name, it in real.items()},
         blame=dict(found.blame),
         places=_places(found, clean, silent),
+        nodes=nodes,
+        missing_checks=_missing_checks(nodes),
         matrix=tuple(
             Cell(
                 step=step,
@@ -360,12 +442,45 @@ def _places(found: _Tallies, clean: Sequence[CleanRun], silent: str) -> tuple[Pl
     tasks = len(clean) or 1
     places = []
     used = tasks - sum(bool(run.skipped) for run in clean)
-    for (category, step, name), tally in sorted(found.places.items()):
+    for (category, step, node, name), tally in sorted(found.places.items()):
         figures = tally.figures(silent)
         total = tally.counts.total() * tasks
         worst = (total - (figures["trials"] - figures["silent"]) * used) / total
-        places.append(Place(category=category, step=step, name=name, worst_case=worst, **figures))
+        places.append(
+            Place(category=category, step=step, node=node, name=name, worst_case=worst, **figures)
+        )
     return tuple(sorted(places, key=lambda at: (CATEGORIES.index(at.category), -at.worst_case)))
+
+
+def _nodes(found: _Tallies, silent: str) -> tuple[NodeResult, ...]:
+    nodes = [
+        NodeResult(
+            step=step,
+            node=node,
+            has_check=tally.has_check,
+            acts=tally.acts,
+            unnoticed=tally.unnoticed,
+            caught_by=dict(tally.caught_by.most_common()),
+            **tally.figures(silent),
+        )
+        for (step, node), tally in found.nodes.items()
+        if tally.counts.total()
+    ]
+    return tuple(sorted(nodes, key=lambda it: (-it.silent, -it.unnoticed, it.step, it.node)))
+
+
+def _missing_checks(nodes: Sequence[NodeResult]) -> dict[str, str]:
+    unchecked = (node for node in nodes if node.is_blind and not node.has_check)
+    return {
+        step: "checks={" + ", ".join(map(_entry_of_checks, found)) + "}"
+        for step, found in _group_by(unchecked, lambda node: node.step).items()
+    }
+
+
+def _entry_of_checks(node: NodeResult) -> str:
+    function = "check_" + re.sub(r"\W+", "_", node.node)
+    value = f"Node({function}, acts=True)" if node.acts else function
+    return f"{json.dumps(node.node, ensure_ascii=False)}: {value}"
 
 
 def _mean(costs: Iterable[CostView], count: int) -> CostView | None:
@@ -533,7 +648,7 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
 
 def _worse_places(baseline: Evaluation, current: Evaluation) -> Iterable[str]:
     before, after = (
-        {f"{at.name} in step {at.step}": at.worst_case for at in summarize(one).places}
+        {at.description: at.worst_case for at in summarize(one).places}
         for one in (baseline, current)
     )
     yield from (name for name, rate in after.items() if rate > before.get(name, 0))

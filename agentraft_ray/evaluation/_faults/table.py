@@ -14,9 +14,8 @@ from agentraft_ray.evaluation._faults.trials import Trial
 __all__ = ["tables_of", "write_parquet"]
 
 _CHUNK_ROWS = 4_000
-_TEXTS = (
-    "id task_id step child category site call caller argument fault error_type before after".split()
-)
+_TEXTS = "id task_id step child node category site call caller argument".split()
+_TEXTS += "fault error_type before after".split()
 # The type of each column, and the path of its attribute in a `Trial`.
 _COLUMNS = {name: ("text", name) for name in _TEXTS} | {
     "seed": ("int", "seed"),

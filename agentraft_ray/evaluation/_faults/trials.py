@@ -21,6 +21,7 @@ __all__ = [
     "TrialOutcome",
     "TrialRun",
     "category_of",
+    "owner_name",
     "parts_at",
     "place_name",
 ]
@@ -58,10 +59,22 @@ def parts_at(
     return [own, *steps, *([f"{call}({argument}) in step {step}"] if argument else [])]
 
 
+def owner_name(step: str, child: str, node: str) -> str:
+    """Return the step or the node that contains a place, such as "node sql/write"."""
+    return "node " + "/".join(filter(None, (step, child, node))) if node else f"step {step}"
+
+
 def place_name(
-    site: FaultSite, call: str, argument: str, child: str, caller: str, *, is_disruption: bool
+    site: FaultSite,
+    call: str,
+    argument: str,
+    *,
+    child: str,
+    caller: str,
+    node: str,
+    is_disruption: bool,
 ) -> str:
-    """Return the name of the place in a step whose trials share a limit."""
+    """Return the name of the place in a step or node whose trials share a limit."""
     if site == "effect":
         name = f"{'omitted' if is_disruption else 'extra'} {call}"
     elif site == "infrastructure":
@@ -70,9 +83,11 @@ def place_name(
         name = f"failure of {call or 'the step'}"
     elif site == "effect_arguments":
         name = f"{call}({argument})"
+    elif site == "step_output" and node:
+        name = "output"
     else:
         name = site.replace("_", " ") + (call and f" of {call}") + (caller and f" ({caller})")
-    return name + (child and f" in the child {child}")
+    return f"{name} in the child {child}" if child and not node else name
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +145,8 @@ class Trial:
         task_id: The task. Trials of one task are not independent.
         step: The step in which the fault was injected.
         child: The step of a child run in which the fault was injected, or "".
+        node: The node of that step's graph, by its name in ``checks=``, or "".
+        has_check: Whether that node has a check or a vote of its own.
         site: The kind of place where the fault was injected.
         call: The name of the tool, effect or model call, or "" for a step's output.
         caller: For a model's response, the agent and the number of the prompt that tell it from
@@ -152,6 +169,8 @@ class Trial:
     task_id: str
     step: str
     child: str = ""
+    node: str = ""
+    has_check: bool = False
     site: FaultSite
     call: str = ""
     caller: str = ""
