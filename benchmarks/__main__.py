@@ -242,6 +242,11 @@ SUITES = Suite(
             "How many wrong results of real models does a vote stop?",
             ("bench",),
         ),
+        "nodes": Entry(
+            "nodes.command:main",
+            "Do the checked nodes of a graph match a split by hand?",
+            ("openai",),
+        ),
         "performance": _PERFORMANCE,
         "self-check": Entry(
             "self_check.command:main",
