@@ -550,7 +550,7 @@ class AgentRun:
 
     async def replay_whole(self, scope: Scope, spec: CallSpec) -> Any:
         """Run or replay a call. No code inside it runs again once it has finished."""
-        self._replayed_whole[scope] = spec.name
+        self._replayed_whole[scope] = spec.name.rpartition("/")[2] if spec.is_node else spec.name
         try:
             return await invoke(self.journal, scope, spec)
         finally:

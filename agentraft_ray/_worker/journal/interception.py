@@ -91,6 +91,9 @@ class _InterceptedSpec(Protocol):
     @property
     def trace(self) -> TraceSpec | None: ...
 
+    @property
+    def change_update(self) -> Callable[[Any, Callable[[Any], Any]], Any] | None: ...
+
 
 class InterceptedCall(Protocol):
     """The members of `StepCall` that an interceptor may use."""

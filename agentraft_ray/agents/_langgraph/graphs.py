@@ -32,7 +32,12 @@ from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
-from agentraft_ray.agents._langgraph.updates import as_returned
+from agentraft_ray.agents._langgraph.updates import (
+    as_node_result,
+    as_returned,
+    as_update,
+    is_root_state,
+)
 from agentraft_ray.agents._langgraph.values import (
     Containers,
     fingerprint,
@@ -418,10 +423,22 @@ async def _record(
         check_unchanged(run, name, containers, output)
         return data, is_raised, sorted(run.approved - approved)
 
+    def change_update(recorded: Any, change: Callable[[Any], Any]) -> Any:
+        data, *rest = recorded
+        is_root = is_root_state(config["configurable"][_INVOCATION].channels)
+        update = change(as_update(run.codec.decode(data), is_root=is_root))
+        return run.codec.encode(as_node_result(update)), *rest
+
     try:
         # The nodes of a prebuilt agent only repeat its model calls and tool calls.
         is_own = config["metadata"].get("ls_integration") != PREBUILT_AGENT
-        spec = CallSpec(name=label(name), fn=outcome, passthrough=(Unrecordable,), is_node=is_own)
+        spec = CallSpec(
+            name=label(scope.node if scope.node.endswith(f"/{name}") else name),
+            fn=outcome,
+            passthrough=(Unrecordable,),
+            is_node=is_own,
+            change_update=change_update,
+        )
         data, is_raised, approvals = await run.replay_whole(scope, spec)
     except Unrecordable as unrecordable:
         return unrecordable.args[0]

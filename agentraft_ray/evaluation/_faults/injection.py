@@ -373,6 +373,8 @@ class TrialInterceptor:
             self._refusals += 1
             self.is_injected = injection.disruption != "outage" or self._refusals >= _OUTAGE_TRIES
             raise _error_of(injection.disruption, injection.site.name)
+        if injection is not None and injection.site.is_update:
+            return await self._changed_update(call, injection)
         if injection is not None and not is_effect:
             return await self._changed_result(call, injection)
         if is_effect:
@@ -447,6 +449,26 @@ class TrialInterceptor:
         """Fail the run without raising in step code, so that the step cannot catch the error."""
         self._is_stopped = True
         await call.abort(NonRetryableError("the evaluation has ended this run"))
+
+    async def _changed_update(self, call: InterceptedCall, injection: Injection) -> Substitute:
+        """Return the recorded result of a node that has no run of its own, with the fault."""
+        record = injection.site.call
+        assert record is not None
+        assert call.spec.change_update is not None
+
+        def change(update: Any) -> Any:
+            assert injection.change is not None
+            changed = injection.change(update)
+            self.is_applicable = changed is not NOT_APPLICABLE
+            return changed if self.is_applicable else update
+
+        result = call.spec.change_update(decode_output(CallOutcome.of(record).data), change)
+        if not self.is_applicable:
+            await self._stop(call)
+        self.is_injected = True
+        if record.is_generated:
+            call.scope.mark_generated()
+        return Substitute(call.encode(result))
 
     async def _changed_result(self, call: InterceptedCall, injection: Injection) -> Substitute:
         record = injection.site.call

@@ -38,6 +38,7 @@ from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.check_ids import TYPE_CHECK
+from agentraft_ray._worker.journal.call import CallOutcome
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
@@ -46,6 +47,7 @@ from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
 from agentraft_ray.evaluation._faults.replies import Callers, reply_of
 from agentraft_ray.evaluation._faults.simulation import SimulatedCall
+from agentraft_ray.evaluation._faults.updates import recorded_update
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
 
@@ -540,6 +542,8 @@ class Recording:
             return site.child[0].value(site.child[1])
         if site.call is None:
             return self.output(site.step)
+        if site.is_update:
+            return encode_output(recorded_update(decode_output(CallOutcome.of(site.call).data)))
         call = traced_call(site.call, 0, is_repeat=False)
         if site.kind in ("effect_arguments", "effect"):
             return encode_output(dict(call.arguments))
@@ -573,6 +577,12 @@ class Recording:
                 yield f"the child run {call.details.name}"
             elif call.kind == "call" and call.path in enclosing:
                 yield f"the results of {call.details.name}, which contains other calls"
+        tested = {site.node for site in self.sites}
+        if nodes := sorted({site.node for site in self._plain_nodes(step)} - tested):
+            yield (
+                f"the nodes {', '.join(nodes)}, which call no model or tool (to test their "
+                "updates, list them in checks=)"
+            )
         if not calls and commit.cost.less(commit.certificate.cost or FREE).tokens:
             yield f"the unrecorded calls of step {self.plan.name(step)}"
 
@@ -618,6 +628,9 @@ class Recording:
         """Yield the sites of a step. `node` is its name if the run is a visit of a checked node."""
         name = self.plan.name(step)
         sites = list(self._call_sites(step, node))
+        # The graph's models may run inside the process, where no reply is recorded.
+        if not node and not any(site.node and site.kind == "model_response" for site in sites):
+            sites += self._plain_nodes(step)
         cut = self._cuts[self._first_record_of_output(step)]
         output = Site(kind="step_output", step=step, label=name, cut=cut, node=node)
         answers = [] if node else [site for site in sites if self._is_output(site)]
@@ -635,6 +648,30 @@ class Recording:
         if not self._calls(step):
             sites.append(Site(kind="infrastructure", step=step, label=name, cut=cut, node=node))
         yield from sites if node else _group_by_node(name, sites)
+
+    def _plain_nodes(self, step: int) -> list[Site]:
+        """Return the updates of the unlisted nodes that have made no recorded call."""
+        records = {
+            record.path: (position, record)
+            for position, record in enumerate(self.records)
+            if isinstance(record, CallRecorded) and record.step == step
+        }
+        enclosing = {outer for path in records for outer in enclosing_paths(path)}
+        listed = {it.details.name for _, it in records.values() if it.child and it.details}
+        return [
+            Site(
+                kind="step_output",
+                step=step,
+                label="",
+                cut=self._cuts[position],
+                call=self._with_blobs(record),
+                node=record.name,
+            )
+            for path, (position, record) in records.items()
+            if record.is_node and record.stage == "ended" and record.error is None
+            if path not in enclosing and record.name not in listed
+            if records.keys().isdisjoint(enclosing_paths(path))  # Code has invoked its graph.
+        ]
 
     def _call_sites(self, step: int, node: str) -> Iterator[Site]:
         name = self.plan.name(step)
@@ -772,7 +809,7 @@ def _group_by_node(step: str, sites: list[Site]) -> Iterator[Site]:
     """Give the sites of a graph's nodes labels that stay the same when a node gets a check."""
     own = [site for site in sites if site.node and not site.graph_step]
     listed = {site.node: site.has_check for site in own if site.is_listed}
-    calling = {site.node for site in own if site.call is not None}
+    calling = {site.node for site in own if site.name}
     counts = Counter[tuple[str, str, str]]()
     for site in sites:
         if not site.node or site.graph_step:

@@ -135,7 +135,7 @@ class Experiment:
     def applies(self, fault: Fault, site: Site) -> bool:
         """Return True if this evaluation injects `fault` at a site."""
         if self.mode == "detect":
-            return site.child is None and self.injects(fault, site.kind)
+            return site.child is None and not site.is_update and self.injects(fault, site.kind)
         # The reply from which the output follows receives this fault, before its node's check.
         is_repeated = site.is_derived and "model_response" in fault.sites
         is_impossible = site.child is not None and fault.disruption == "killed_worker"

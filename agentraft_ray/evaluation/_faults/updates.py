@@ -9,12 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE
 from agentraft_ray.evaluation._faults.parts import fields_of, with_fields
 
-__all__ = ["change_update", "visible_part"]
+__all__ = ["change_update", "recorded_update", "visible_part"]
 
+_COMMAND_FIELDS = {"graph", "update", "resume", "goto"}
 _INTERNAL_KEYS = ("__goto__", "__graph__")
+
+
+def recorded_update(result: Any) -> dict[str, Any]:
+    """Return the update in the record of a node without a check, as plain data."""
+    update = decode_output(result[0])
+    if isinstance(update, dict) and update.keys() == _COMMAND_FIELDS:
+        update = update["update"]
+    return update if isinstance(update, dict) else {}
 
 
 def visible_part(update: Any) -> Any:

@@ -9,6 +9,7 @@ from typing import Annotated, Any, TypedDict
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import END, START, MessagesState, StateGraph
@@ -270,3 +271,33 @@ async def test_graph_in_a_child_run(model: Model) -> None:
     report = await evaluate_step(Step("desk", parent, children=[child]))
     assert silent_faults(report) == {"read": "1 of 1", "tag": "0 of 1"}
     assert report.summary.missing_checks == {"desk/graph": 'checks={"read": check_read}'}
+
+
+async def test_plain_code_is_named_as_untested(model: Model) -> None:
+    report = await evaluate_step(langgraph(model.chain(), "", start, output="reply"))
+    assert "into the nodes reply, which call no model" in " ".join(report.evaluation.warnings)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_model_inside_the_process(is_listed: bool) -> None:
+    class Desk(MessagesState):
+        amount: str
+
+    async def read(state: Desk) -> Command[Any]:
+        reply = await FakeListChatModel(responses=["120"]).ainvoke("Go")
+        return Command(update={"amount": reply.content}, goto="team")
+
+    async def write(state: Desk) -> Any:
+        model = FakeListChatModel(responses=[f"We owe you {state['amount']} EUR."])
+        return {"messages": [await model.ainvoke("Go")]}
+
+    def is_right(output: Any) -> bool:
+        return bool(output["amount"] == "120")
+
+    team = StateGraph(Desk).add_node(write).add_edge(START, "write").compile()
+    graph = StateGraph(Desk).add_node(read).add_node("team", team).add_edge(START, "read")
+    step = langgraph(graph.compile(), checks={"read": is_right} if is_listed else None)
+    report = await evaluate_step(step)
+    assert silent_faults(report) == {"read": f"{int(not is_listed)} of 1", "team/write": "1 of 1"}
+    [trial] = [it for it in report.evaluation.trials if it.node == "team/write"]
+    assert trial.verified.output in trial.after
