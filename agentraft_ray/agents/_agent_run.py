@@ -548,9 +548,12 @@ class AgentRun:
         )
         return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
 
-    async def replay_whole(self, scope: Scope, spec: CallSpec) -> Any:
-        """Run or replay a call. No code inside it runs again once it has finished."""
-        self._replayed_whole[scope] = spec.name.rpartition("/")[2] if spec.is_node else spec.name
+    async def replay_whole(self, scope: Scope, spec: CallSpec, name: str = "") -> Any:
+        """Run or replay a call. No code inside it runs again once it has finished.
+
+        `name` is its name in ``stateful=``, if that differs from the call's name.
+        """
+        self._replayed_whole[scope] = name or spec.name
         try:
             return await invoke(self.journal, scope, spec)
         finally:

@@ -304,7 +304,8 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
         # A graph that code invokes has no name in `checks=`, so it counts as its caller's node.
         if invocation.scope.ancestors[0] in run.graph_scopes:
-            scope.node = f"{scope.node}/{name}" if scope.node else name
+            task = f"{name}[{path[1]}]" if isinstance(path[1], int) else name
+            scope.node = f"{scope.node}/{task}" if scope.node else task
         calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
             "before", name, stops, [call_key(call["name"], call["args"]) for call in calls]
@@ -433,13 +434,13 @@ async def _record(
         # The nodes of a prebuilt agent only repeat its model calls and tool calls.
         is_own = config["metadata"].get("ls_integration") != PREBUILT_AGENT
         spec = CallSpec(
-            name=label(scope.node if scope.node.endswith(f"/{name}") else name),
+            name=label(name if scope.node == scope.ancestors[0].node else scope.node),
             fn=outcome,
             passthrough=(Unrecordable,),
             is_node=is_own,
             change_update=change_update,
         )
-        data, is_raised, approvals = await run.replay_whole(scope, spec)
+        data, is_raised, approvals = await run.replay_whole(scope, spec, name)
     except Unrecordable as unrecordable:
         return unrecordable.args[0]
     run.approved.update(approvals)

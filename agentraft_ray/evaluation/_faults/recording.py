@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.forking import NOTHING
 from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.nodes import node_name
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -55,6 +57,7 @@ __all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect",
 
 _OWNER = "evaluation"
 _MAX_STATES = 64
+_TASK_INDEX = re.compile(r"\[\d+\](?=$|/)")
 
 
 class _Logs(msgspec.Struct, frozen=True, array_like=True):
@@ -96,7 +99,7 @@ class Site:
             to the start of the outermost child.
         child_name: The name by which a check blames that outermost child.
         caller: The agent and prompt of a model call; see `Callers`.
-        node: The node of a graph that contains the site, by its name in ``checks=``, or "".
+        branch: The `node` with the index of each parallel task, such as "research/grade[0]".
         graph_step: The step of a child run that has that graph, or "" if `step` has it.
         is_listed: Whether ``checks=`` lists the node.
         has_check: Whether the node has a check or a vote.
@@ -113,12 +116,17 @@ class Site:
     child: tuple[Recording, Site] | None = None
     child_name: str = ""
     caller: str = ""
-    node: str = ""
+    branch: str = ""
     graph_step: str = ""
     is_listed: bool = False
     has_check: bool = False
     source: str = ""
     is_derived: bool = False
+
+    @property
+    def node(self) -> str:
+        """The node of a graph that contains the site, by its name in ``checks=``, or ""."""
+        return _TASK_INDEX.sub("", self.branch)
 
     @property
     def is_update(self) -> bool:
@@ -625,28 +633,28 @@ class Recording:
         ]
 
     def _sites_of(self, step: int, node: str = "") -> Iterator[Site]:
-        """Yield the sites of a step. `node` is its name if the run is a visit of a checked node."""
+        """Yield the sites of a step. `node` is its branch if the run is a visit of a checked node."""
         name = self.plan.name(step)
         sites = list(self._call_sites(step, node))
         # The graph's models may run inside the process, where no reply is recorded.
         if not node and not any(site.node and site.kind == "model_response" for site in sites):
             sites += self._plain_nodes(step)
         cut = self._cuts[self._first_record_of_output(step)]
-        output = Site(kind="step_output", step=step, label=name, cut=cut, node=node)
+        output = Site(kind="step_output", step=step, label=name, cut=cut, branch=node)
         answers = [] if node else [site for site in sites if self._is_output(site)]
         sites = [site for site in sites if site not in answers]
         if answers:  # A fault in this reply is injected at the output.
             last = answers[-1]
-            output = dataclasses.replace(output, node=last.node, source=last.node and last.name)
+            output = dataclasses.replace(output, branch=last.branch, source=last.node and last.name)
         elif not node and any(site.is_listed and not site.graph_step for site in sites):
             # The output consists of the nodes' updates, and follows their checks.
             output = dataclasses.replace(output, is_derived=True)
         sites.append(output)
         if self.plan.step(step).votes:
             label = f"{name}/all voters"
-            sites.append(Site(kind="all_voters", step=step, label=label, cut=cut, node=node))
+            sites.append(Site(kind="all_voters", step=step, label=label, cut=cut, branch=node))
         if not self._calls(step):
-            sites.append(Site(kind="infrastructure", step=step, label=name, cut=cut, node=node))
+            sites.append(Site(kind="infrastructure", step=step, label=name, cut=cut, branch=node))
         yield from sites if node else _group_by_node(name, sites)
 
     def _plain_nodes(self, step: int) -> list[Site]:
@@ -657,7 +665,7 @@ class Recording:
             if isinstance(record, CallRecorded) and record.step == step
         }
         enclosing = {outer for path in records for outer in enclosing_paths(path)}
-        listed = {it.details.name for _, it in records.values() if it.child and it.details}
+        listed = {node_name(it.child.name) for _, it in records.values() if it.child}
         return [
             Site(
                 kind="step_output",
@@ -665,7 +673,7 @@ class Recording:
                 label="",
                 cut=self._cuts[position],
                 call=self._with_blobs(record),
-                node=record.name,
+                branch=record.name,
             )
             for path, (position, record) in records.items()
             if record.is_node and record.stage == "ended" and record.error is None
@@ -710,7 +718,7 @@ class Recording:
                 cut=self._cuts[position if began < 0 else began],
                 call=call,
                 began=began,
-                node=node or call.details.node,
+                branch=node or call.details.node,
             )
             if kind != "model_response":
                 yield site
@@ -723,9 +731,10 @@ class Recording:
     def _as_child(self, call: CallRecorded, step: int, label: str, cut: int) -> Iterator[Site]:
         """Yield this run's sites as sites of the parent's step that has made `call`."""
         is_visit = call.child is not None and call.child.is_node
+        child_name = call.child.name if call.child else ""
         spec = self.plan.step(0)
         has_check = bool(spec.votes) or any(not it.startswith(TYPE_CHECK) for it in spec.checks)
-        for site in self._sites_of(0, self.plan.name(0)) if is_visit else self.sites:
+        for site in self._sites_of(0, node_name(child_name)) if is_visit else self.sites:
             graph_step = site.graph_step or self.plan.name(site.step)
             yield dataclasses.replace(
                 site,
@@ -734,7 +743,7 @@ class Recording:
                 cut=cut,
                 began=-1,
                 child=site.child or (self, site),
-                child_name=call.child.name if call.child else "",
+                child_name=child_name,
                 graph_step=graph_step if site.node and not is_visit else "",
                 is_listed=site.is_listed or is_visit,
                 has_check=has_check if is_visit else site.has_check,
@@ -817,10 +826,10 @@ def _group_by_node(step: str, sites: list[Site]) -> Iterator[Site]:
             continue
         kind = "model_response" if site.source else site.kind
         name = site.name or site.source or ("all voters" if kind == "all_voters" else "update")
-        counts[site.node, name, kind] += 1
+        counts[site.branch, name, kind] += 1
         yield dataclasses.replace(
             site,
-            label=f"{step}/{site.node}/{name}.{counts[site.node, name, kind]}",
+            label=f"{step}/{site.branch}/{name}.{counts[site.branch, name, kind]}",
             is_listed=site.node in listed,  # The calls of a node that acts are in the graph's run.
             has_check=listed.get(site.node, False),
             is_derived=site.is_update and site.node in calling,

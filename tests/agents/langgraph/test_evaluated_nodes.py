@@ -164,6 +164,8 @@ async def test_visits_are_grouped_by_node(model: Model, is_listed: bool) -> None
         "again": "2 of 2",
         "research/grade": "1 of 1",
     }
+    ids = [trial.id for trial in report.evaluation.trials if trial.node == "part"]
+    assert ids == [f"lamp/desk/part[{index}]/m.1/changed_number/0" for index in range(3)]
     assert len([place for place in report.summary.places if place.node]) == 3
     assert '"research/grade": check_research_grade' in report.summary.missing_checks["desk"]
 
