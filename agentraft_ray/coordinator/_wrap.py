@@ -380,7 +380,7 @@ def pipeline_factory(
 
         The child has its own threads, because the waiting parent step occupies a thread.
         """
-        inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings(pipeline))
+        inner = compiled.compile_child(pipeline)
         return create_coordinator(
             inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s, parent=breakers
         )
