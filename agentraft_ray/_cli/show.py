@@ -616,7 +616,7 @@ def _verdict(verdict: VerdictView) -> str:
 
 
 def _remarks(reasoning: str, hint: str | None) -> str:
-    return "; ".join(filter(None, [reasoning, hint]))
+    return "; ".join(filter(None, [reasoning, "" if hint and hint in reasoning else hint]))
 
 
 def _entry_line(entry: EntryView) -> str:

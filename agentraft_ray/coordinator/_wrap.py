@@ -9,6 +9,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -357,6 +358,11 @@ def create_coordinator(
     return Coordinator(compiled, client, connection, on_event, rewrap)
 
 
+def _pass_step_event(hook: EventHook, event: Event) -> Awaitable[None] | None:
+    """Call a hook with an event of a checked node, which counts as a step and not as a run."""
+    return hook(event) if event.step_name else None
+
+
 def pipeline_factory(
     compiled: CompiledPipeline,
     client: Client,
@@ -381,8 +387,11 @@ def pipeline_factory(
         The child has its own threads, because the waiting parent step occupies a thread.
         """
         inner = compiled.compile_child(pipeline)
+        hook = on_event
+        if on_event is not None and pipeline.block[0]._is_node:
+            hook = partial(_pass_step_event, on_event)
         return create_coordinator(
-            inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s, parent=breakers
+            inner, store, cipher, hook, lease_ttl_s=client.lease_ttl_s, parent=breakers
         )
 
     def make_pipeline() -> LocalPipeline:

@@ -70,6 +70,15 @@ async def test_blame_counts_as_one_rollback_and_no_failure(model, caplog):
     assert [it.kind for it in second.children[1].children] == ["model"]
 
 
+async def test_hook_receives_nodes_as_steps_of_one_run(model):
+    events = []
+    async with opened(blamed_graph(model), on_event=events.append) as coordinator:
+        await coordinator.run(Task("Do it", id="r"))
+    assert [it.type.value for it in events if not it.step_name] == ["run_start", "run_success"]
+    committed = [it.step_name for it in events if it.type.value == "step_committed"]
+    assert committed == ["a", "a", "c", "graph"]
+
+
 async def test_transcript_shows_the_result_of_an_unlisted_node(model):
     graph = model.chain(
         a=lambda _: {"error": "no such column"}, b=lambda state: state["rows"], c=None
