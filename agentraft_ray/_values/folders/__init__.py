@@ -1,0 +1,1 @@
+"""`Folder`, an immutable tree of files, with its capture, stored form and diff."""
