@@ -1,8 +1,5 @@
 """Reading and writing trees of files. Everything here blocks."""
 
-# Paths are strings here, because pathlib would double the time for a large tree.
-# ruff: noqa: PTH
-
 from __future__ import annotations
 
 import hashlib
