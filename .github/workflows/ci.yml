@@ -38,4 +38,6 @@ jobs:
       - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/programs
+      # Ubuntu denies bubblewrap its namespaces, so the tests of the sandbox would be skipped.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: PATH="$PATH:$PWD/build/programs/bin" make ${{ matrix.target }}

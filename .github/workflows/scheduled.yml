@@ -44,6 +44,8 @@ jobs:
       - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/programs
+      # Ubuntu denies bubblewrap its namespaces, so the tests of the sandbox would be skipped.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Select the CPU build of torch
         if: matrix.target == 'test-vllm'
         env:

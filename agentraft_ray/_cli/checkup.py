@@ -19,6 +19,7 @@ import redis
 
 from agentraft_ray import __version__
 from agentraft_ray._cli.options import impatient
+from agentraft_ray._folders.sandbox import find_sandbox_problem
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._settings import ClusterSettings, create_store
 from agentraft_ray._util.display import format_count
@@ -58,7 +59,7 @@ async def checkup(settings: ClusterSettings) -> list[Check]:
     """Run all checks. Problems are returned as results and never raised."""
     found = [_versions(), *_disk(settings)]
     found += await _store(settings)
-    found += [*_credentials(), _gpus(), _ray(), _extras(), *_notifications(settings)]
+    found += [*_credentials(), _gpus(), _ray(), _sandbox(), _extras(), *_notifications(settings)]
     return found
 
 
@@ -67,6 +68,16 @@ def _versions() -> Check:
     listed = ", ".join(f"{name} {_version(name)}" for name in names)
     text = f"agentraft-ray {__version__}, Python {platform.python_version()}, {listed}"
     return Check(what="versions", state="ok", found=text)
+
+
+def _sandbox() -> Check:
+    if problem := find_sandbox_problem():
+        fix = (
+            "CommandVerifier and run_command need it. In a process that is confined already, pass "
+            "sandbox=False to them"
+        )
+        return Check(what="sandbox", state="warning", found=problem, fix=fix)
+    return Check(what="sandbox", state="ok", found=f"bubblewrap runs ({shutil.which('bwrap')})")
 
 
 def _disk(settings: ClusterSettings) -> Iterator[Check]:

@@ -47,9 +47,9 @@ def doctor(
     """Check this machine and the store, or the logs of runs. Exit with 1 if a check fails.
 
     Without runs, the checks cover versions, the store's durability, eviction policy, clock and
-    write latency, runs without an owner, model provider credentials, GPUs, Ray and optional
-    packages. The report ends with the configured settings and their sources. --json has all
-    settings. Secrets are masked.
+    write latency, runs without an owner, model provider credentials, GPUs, Ray, the sandbox of
+    commands and optional packages. The report ends with the configured settings and their sources.
+    --json has all settings. Secrets are masked.
 
     For a run, the checks cover the hash chain, that each record is valid after the records before
     it, that each commit has a passing verdict or a human's approval for exactly its output, and

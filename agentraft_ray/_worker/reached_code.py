@@ -40,7 +40,13 @@ from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier.composite import as_verifier, members_of
 
-__all__ = ["call_digests", "check_code_digests", "find_call_digest", "step_code_digests"]
+__all__ = [
+    "call_digests",
+    "check_code_digests",
+    "find_call_digest",
+    "reaches_sandbox",
+    "step_code_digests",
+]
 
 # These values say where and as whom a step connects, and differ between machines.
 _CREDENTIAL = re.compile(r"api_?key|token$|secret|password|credential|(?:^|_)port$", re.IGNORECASE)
@@ -107,6 +113,12 @@ def find_call_digest(digests: Mapping[str, str], name: str, *, is_effect: bool) 
     return next((digests[key] for key in keys if key in digests), "")
 
 
+def reaches_sandbox(pipeline: Pipeline, step: Step) -> bool:
+    """Return whether a step's code calls `run_command`, and never passes an option `sandbox`."""
+    reach = _reach_step(pipeline, step, counts_values=False)
+    return "agentraft_ray.run_command" in reach.libraries and "sandbox" not in reach.words
+
+
 def _reach_step(pipeline: Pipeline, step: Step, *, counts_values: bool) -> _Reach:
     known = _Known(
         outputs=frozenset(_output_classes(pipeline)),
@@ -163,6 +175,7 @@ class _Reach:
 
     Attributes:
         words: The names and attributes in the code, which select the methods that count.
+        libraries: The full names that the code uses from libraries.
         calls: The functions that a recorded call may run, by the keys of `call_digests`.
     """
 
@@ -174,6 +187,7 @@ class _Reach:
         self._waiting: list[Binding] = []
         self._instances: list[object] = []
         self.words: set[str] = set()
+        self.libraries: set[str] = set()
         self.calls: dict[str, list[object]] = defaultdict(list)
         self.has_agent = False
 
@@ -546,7 +560,8 @@ class _Reach:
             module, path, file = f"{module}.{path[0]}", path[1:], inner
         if file is None:
             if not is_guess:
-                self._note("library", ".".join([module, *path]))
+                self._note("library", name := ".".join([module, *path]))
+                self.libraries.add(name)
             return
         self._known.files.setdefault(file.scope, file)
         # Any name of a module can be used if the module itself is passed on.

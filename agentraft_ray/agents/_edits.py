@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from agentraft_ray._folders.commands import checked_command, prepare
+from agentraft_ray._folders.access import Access, Words, checked_command
+from agentraft_ray._folders.commands import find_problems, prepare
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray._util.blocking import is_async, runtime_threads
 from agentraft_ray._values.folders.tree import digest_of
 from agentraft_ray._values.folders.value import Folder, with_changes
 from agentraft_ray._worker.journal.files import FileJournal
 from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.errors import InvalidFile, NonRetryableError, OutputRejected
+from agentraft_ray.errors import InvalidConfig, InvalidFile, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext
 
 
 def edits(
-    fn: Callable[..., Any], *, source: str = "", setup: Sequence[str] = (), env: Sequence[str] = ()
+    fn: Callable[..., Any],
+    *,
+    source: str = "",
+    setup: Words = (),
+    env: Sequence[str] = (),
+    read: Words = (),
+    write: Words = (),
+    network: bool = False,
+    sandbox: bool = True,
 ) -> Callable[[StepContext], Any]:
     """Return a step function that runs `fn` on a working copy, and returns the new `Folder`.
 
@@ -30,8 +40,18 @@ def edits(
         source: The input or step whose folder is copied. By default, it is the latest one.
         setup: A command that creates ignored files, such as dependencies, in each new copy.
         env: The names of further variables that `setup` inherits.
+        read: Further paths that `setup` can read.
+        write: Further paths that `setup` can change.
+        network: Whether `setup` can use the network.
+        sandbox: Whether `setup` runs in the sandbox of `run_command`.
     """
-    setup, env = checked_command(setup) if setup else (), tuple(env)
+    setup_words = checked_command(setup, "setup") if setup else ()
+    access = Access.checked(env=env, read=read, write=write, network=network, sandbox=sandbox)
+    if not setup and access != Access():
+        raise InvalidConfig(
+            "The options of edits() apply only to setup=, which is missing. Pass them to "
+            "run_command() or CommandVerifier() instead."
+        )
 
     def begin(ctx: StepContext, start: Folder) -> WorkingCopy:
         execution = journal_of(ctx).execution
@@ -39,7 +59,7 @@ def edits(
         name = digest_of([ctx.run_id, ctx.step_name, ctx.lineage, ctx.sample, start.digest])[:16]
         copy = WorkingCopy(start, name, lambda: execution.is_closed)
         try:
-            prepare(copy, setup, env, copy.is_over)
+            prepare(copy, setup_words, access)
         except BaseException:
             copy.close()
             raise
@@ -86,6 +106,8 @@ def edits(
     # With `__wrapped__`, the output type would be that of `fn`.
     vars(step)["recorded_function"] = fn
     vars(step)["undeclared_tools"] = getattr(fn, "undeclared_tools", frozenset())
+    if setup:  # See `CommandRequirements`.
+        vars(step)["_find_command_problems"] = functools.partial(find_problems, setup_words, access)
     step.__annotations__["return"] = Folder
     step.__module__ = getattr(fn, "__module__", step.__module__)
     return step

@@ -13,6 +13,7 @@ import threading
 from pathlib import Path
 
 from agentraft_ray import Task, keys
+from agentraft_ray._folders.sandbox import find_sandbox_problem, sandbox_command, visible_paths
 from agentraft_ray.errors import InvalidConfig
 
 _TIMEOUT_S = 120
@@ -60,25 +61,23 @@ def behavior(output: str, task: Task) -> str | None:
 
 def check_sandbox() -> None:
     """Raise InvalidConfig unless a correct program runs in the sandbox."""
-    with contextlib.suppress(FileNotFoundError):
-        if _in_sandbox(json.dumps(["", [], ""])):
-            return
-    raise InvalidConfig(
-        "The set 'code' runs generated programs, which requires a working bwrap. Install "
-        "bubblewrap, or select other sets with --set."
-    )
+    problem = find_sandbox_problem()
+    if problem or not _in_sandbox(json.dumps(["", [], ""])):
+        raise InvalidConfig(
+            "The set 'code' runs generated programs, which requires a sandbox, but "
+            f"{problem or 'Python does not start in it'}. Select other sets with --set."
+        )
 
 
 @functools.cache
 def _in_sandbox(job: str) -> str | None:
-    """Run the probe without a network, an environment, writable files or the user's files."""
-    command = ["bwrap", "--unshare-all", "--cap-drop", "ALL", "--die-with-parent", "--new-session"]
-    command += ["--clearenv", "--setenv", "PYTHONHASHSEED", "0"]
+    """Run the probe without a network, an environment or the user's files."""
     python, probe = Path(sys.executable).resolve(), Path(__file__).with_name("probe.py")
-    for path in ("/usr", "/lib", "/lib64", python.parents[1] / "lib", python, probe):
-        command += ["--ro-bind-try", str(path), str(path)]
+    mounts = visible_paths([python.parents[1] / "lib", python, probe])
     ended = subprocess.run(  # noqa: S603
-        [*command, "--remount-ro", "/", python, "-BS", probe],
+        [*sandbox_command(mounts, Path("/")), python, "-BS", probe],
+        env={"PYTHONHASHSEED": "0"},
+        start_new_session=True,
         input=job,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

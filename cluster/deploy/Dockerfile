@@ -6,10 +6,11 @@
 ARG BASE=python:3.11-slim-bookworm
 FROM ${BASE} AS packages
 SHELL ["/bin/bash", "-o", "pipefail", "-c"]
-# KubeRay's probes need wget. Debian packages are not pinned, because their versions change often.
+# KubeRay's probes need wget, and the sandbox of commands needs bubblewrap.
+# Debian packages are not pinned, because their versions change often.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends fonts-liberation fonts-noto-cjk tini wget \
+    && apt-get install -y --no-install-recommends bubblewrap fonts-liberation fonts-noto-cjk tini wget \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1000 --create-home ray
 COPY cluster/deploy/requirements-cpu.txt /tmp/

@@ -214,6 +214,12 @@ def with_changes(folder: Folder, changes: tree.Changes, step: str, *, omits_base
     return result
 
 
+def as_captured(folder: Folder) -> Folder:
+    """Return a folder without the changes of any step."""
+    undoing = {path: old for path, (old, _) in folder._pairs.items()}
+    return with_changes(folder, undoing, "", omits_base=False)
+
+
 def stored_folder(folder: Folder, *, needs_base: bool) -> list[Any]:
     """Return the data that a log stores for a folder."""
     base = stored_form(_base_of(folder).file) if needs_base or not folder._omits_base else None

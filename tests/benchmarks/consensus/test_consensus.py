@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from agentraft_ray.errors import InvalidConfig
 from benchmarks.__main__ import main
 from benchmarks.consensus import answers
 from benchmarks.consensus.measure import STRONGEST, TaskSet, chains
+from tests.sandbox import needs_sandbox
 
 
 def test_results_are_counted(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_code_requires_the_sandbox(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
         answers.check_sandbox()
 
 
-@pytest.mark.skipif(not shutil.which("bwrap"), reason="requires bubblewrap")
+@needs_sandbox
 def test_sandbox_hides_files() -> None:
     task = Task("Double", {"entry_point": "f", "visible_tests": ["assert f(2) == 4"]})
     bodies = ("2 * n", "n + n", "n * n", f"open({__file__!r}) and 4", "open('/new', 'w') and 4")

@@ -1,0 +1,92 @@
+"""A process whose time and output are bounded, and whose children end with it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+_KEPT_BYTES = 32 * 1024  # at each end of the output
+_READ_BYTES = 1024**2  # the largest pipe that Linux allows by default
+_POLL_S = 0.02
+
+
+def run_process(
+    words: Sequence[str],
+    *,
+    directory: Path,
+    variables: Mapping[str, str],
+    timeout_s: float,
+    is_over: Callable[[], bool],
+    stdin: int = subprocess.DEVNULL,
+    pass_fds: Sequence[int] = (),
+) -> tuple[int | None, str]:
+    """Return the exit code of a process and both ends of its output.
+
+    The code is None if the process was killed, after `timeout_s` or once `is_over` returned True.
+    """
+    process = subprocess.Popen(  # noqa: S603
+        words,
+        cwd=directory,
+        env=variables,
+        stdin=stdin,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        pass_fds=pass_fds,
+        start_new_session=True,
+    )
+    assert process.stdout is not None
+    output = _Output(process.stdout.fileno())
+    until = time.monotonic() + timeout_s
+    with process:
+        try:
+            # The end of the output is no signal, because a child may keep the pipe open.
+            while (code := process.poll()) is None and time.monotonic() < until and not is_over():
+                if not output.read(_POLL_S):
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        process.wait(_POLL_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        output.read(0)
+    return code, output.text()
+
+
+def wait_for_exit(pid: int, timeout_s: float) -> None:
+    """Wait until a process that is not a child of this one has ended."""
+    until = time.monotonic() + timeout_s
+    with contextlib.suppress(OSError):
+        while time.monotonic() < until:
+            state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+            if state == b"Z":
+                return
+            time.sleep(0.001)
+
+
+class _Output:
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._poller = select.poll()  # `select.select` fails in a process with many open files.
+        self._poller.register(descriptor, select.POLLIN)
+        self._kept = bytearray()
+        self._omitted = 0
+
+    def read(self, wait_s: float) -> bool:
+        """Read what has arrived, and return False if the pipe has been closed."""
+        if not self._poller.poll(wait_s * 1000):
+            return True
+        chunk = os.read(self._descriptor, _READ_BYTES)
+        self._kept += chunk
+        if (excess := len(self._kept) - 2 * _KEPT_BYTES) > 0:
+            del self._kept[_KEPT_BYTES : _KEPT_BYTES + excess]
+            self._omitted += excess
+        return bool(chunk)
+
+    def text(self) -> str:
+        gap = b"\n[%d bytes omitted]\n" % self._omitted if self._omitted else b""
+        return (self._kept[:_KEPT_BYTES] + gap + self._kept[_KEPT_BYTES:]).decode(errors="replace")

@@ -1,0 +1,1 @@
+"""A directory for PYTHONPATH, whose `sitecustomize` runs in the interpreters of a command."""
