@@ -27,7 +27,8 @@ class _CopyFinder:
     """A finder that moves the results of the others, which may not search `sys.path` at all."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> object:
-        others = (it for it in sys.meta_path if it is not self and hasattr(it, "find_spec"))
+        others = (it for it in sys.meta_path if not isinstance(it, _CopyFinder))
+        others = (it for it in others if hasattr(it, "find_spec"))
         spec = next(filter(None, (it.find_spec(name, path, target) for it in others)), None)  # type: ignore[arg-type]
         if spec is None or not spec.has_location or not spec.origin:
             return spec
