@@ -31,7 +31,8 @@ from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._serving.settings import Engines
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import chain
-from agentraft_ray._values.codec import decode_output
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.folders.bases import current_keeper
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_runner import Job, TaskPool
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
@@ -58,6 +59,7 @@ from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
 from agentraft_ray.checkpoint._encryption import Cipher, cipher_from_key
+from agentraft_ray.checkpoint._log.folder_bases import RunBlobs, decode_committed
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log
 from agentraft_ray.checkpoint._log.traces import CallReader
@@ -290,7 +292,7 @@ class LoggedOutputs:
 
     def decode(self, step: int, data: bytes) -> Any:
         """Decode a step's output as the type that the step function declares."""
-        return decode_output(data, self._types[step % len(self._types)])
+        return decode_committed(data, self._types[step % len(self._types)], self.blobs, self.plan)
 
     def decode_for_verifier(self, step: int, data: bytes) -> Any:
         """Decode and validate a new output for its verifier.
@@ -298,7 +300,13 @@ class LoggedOutputs:
         Raises:
             OutputMismatch: The output does not match the step's declared type.
         """
-        return self._types[step % len(self._types)].decode(data, is_new=True)
+        with assigned(current_keeper, self.blobs.keeper()):
+            return self._types[step % len(self._types)].decode(data, is_new=True)
+
+    @property
+    def blobs(self) -> RunBlobs:
+        """A reader for the captured files of the run's folders."""
+        return RunBlobs(self._runs.store, self._runs.cipher, self._run_id)
 
     def data(self, step: int) -> bytes:
         """Return the encoded bytes of a committed output.

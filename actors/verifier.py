@@ -238,7 +238,7 @@ def _input(
 ) -> VerifyInput:
     step = message.command.step
     return VerifyInput(
-        task=task_copy(task),
+        task=task_copy(task, outputs.blobs.keeper()),
         step=compiled.pipeline.steps[step],
         output=outputs.decode_for_verifier(step, data),
         history=History(outputs, step, parent_outputs),

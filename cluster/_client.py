@@ -31,6 +31,8 @@ from agentraft_ray._util.display import format_count
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.folders.bases import current_keeper
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
@@ -55,6 +57,7 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import budget_spec
+from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
 from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.checkpoint._log.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
@@ -515,7 +518,10 @@ class Subscriber:
             self.client.forget(self.subscription)
             if self._events is not None:
                 self._events.cancel()
-        result = self._result_from(outcome)
+        blobs = RunBlobs(self._store, self._cipher, self.run_id)
+        with assigned(current_keeper, blobs.keeper()):
+            result = self._result_from(outcome)
+        await blobs.preload_result(None, result.output)
         if outcome.may_have_actions:
             state = await RunLogs(self._store, self._cipher).fold(self.run_id)
             # The run may have continued since the outcome, and both parts must share one state.

@@ -21,7 +21,7 @@ from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import merge_verdicts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.step_runner import is_cancellation_or_exit
-from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
+from agentraft_ray.checkpoint._log.outputs import History, RunOutputs
 from agentraft_ray.checkpoint._log.sanitize import (
     describe_for_log,
     plain_text,
@@ -221,7 +221,7 @@ async def judge(
 
     def request() -> VerifyInput:
         return VerifyInput(
-            task=task_copy(outputs.state.task),
+            task=outputs.task(),
             step=hosted.compiled.pipeline.steps[step],
             output=outputs.decode_for_verifier(step, data),
             history=History(outputs, step, near),

@@ -70,6 +70,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipe
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
+from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log, summary, type_mismatch_verdict
@@ -147,7 +148,9 @@ class ActiveRun:
         self.batch = batch_of(state.run_id)
         self.hosted = hosted
         self.state = state
-        self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
+        self.task = task_copy(
+            state.task, RunBlobs(store, cipher, state.run_id).keeper()
+        )  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.machine.sources = hosted.sources
         self.machine.code = hosted.compiled.reached_code

@@ -10,9 +10,8 @@ from typing import Any
 from agentraft_ray._folders.commands import checked_command, prepare
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray._util.blocking import is_async, runtime_threads
-from agentraft_ray._values.folders.tree import digest_of
-from agentraft_ray._values.folders.value import Folder, with_changes
-from agentraft_ray._worker.journal.files import FileJournal
+from agentraft_ray._values.folders.value import Folder, changes_size, contains_edits, with_changes
+from agentraft_ray._worker.journal.files import FileJournal, describe_large_changes
 from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.errors import InvalidFile, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext
@@ -35,9 +34,8 @@ def edits(
 
     def begin(ctx: StepContext, start: Folder) -> WorkingCopy:
         execution = journal_of(ctx).execution
-        # A replay needs the same path, because recorded prompts and arguments contain it.
-        name = digest_of([ctx.run_id, ctx.step_name, ctx.lineage, ctx.sample, start.digest])[:16]
-        copy = WorkingCopy(start, name, lambda: execution.is_closed)
+        with execution.clock_stopped():
+            copy = WorkingCopy(start, lambda: execution.is_closed)
         try:
             prepare(copy, setup, env, copy.is_over)
         except BaseException:
@@ -51,8 +49,11 @@ def edits(
             changes = copy.finish()
         except InvalidFile as error:  # The agent can repair this, so it is not final.
             raise OutputRejected(str(error)) from None
-        given = {it._base_id for it in ctx.task.inputs.values() if isinstance(it, Folder)}
-        return with_changes(start, changes, ctx.step_name, omits_base=start._base_id in given)
+        output = with_changes(start, changes, ctx.step_name)
+        max_bytes = journal_of(ctx).execution.limits.max_payload_bytes
+        if (size_bytes := changes_size(output)) > max_bytes:
+            raise OutputRejected(describe_large_changes(changes, size_bytes, max_bytes))
+        return output
 
     def sync_step(ctx: StepContext) -> Folder:
         copy = begin(ctx, start := _find_source(ctx, source))
@@ -95,10 +96,7 @@ def _find_source(ctx: StepContext, source: str) -> Folder:
     values = {**ctx.task.inputs, **ctx.outputs}
     folders = {name: it for name, it in values.items() if isinstance(it, Folder)}
     for name, it in folders.items():
-        is_latest = all(
-            other._base_id == it._base_id and other._steps == it._steps[: len(other._steps)]
-            for other in folders.values()
-        )
+        is_latest = all(contains_edits(it, other) for other in folders.values())
         if name == source or (is_latest and not source):
             return it
     raise NonRetryableError(

@@ -195,7 +195,9 @@ class Client(DecisionVerbs):
         started = time.perf_counter()
         commits = Commits()
         state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
-        result = await result_of(state, self.outputs_of(state, compiled), commits, started)
+        outputs = self.outputs_of(state, compiled)
+        result = await result_of(state, outputs, commits, started)
+        await outputs.blobs.preload_result(state.task, result.output)
         if decided := await self._find_decided(run_id, result.waits):
             remaining = tuple(wait for wait in result.waits if wait.id not in decided)
             replace_waits(result, state, remaining or (Wait("drained"),))

@@ -309,6 +309,7 @@ class _Caller:
             outputs = run.outputs
         if state.may_have_actions:
             await complete(result, state, outputs.calls)
+        await outputs.blobs.preload_result(state.task, result.output)
         return result
 
     def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:

@@ -162,7 +162,10 @@ class RunAdmitter(Generic[P]):
                     async with asyncio.timeout(self._scheduler.drain_s):
                         for request, admission in zip(requests, admissions, strict=True):
                             suspends = any(it.suspends_run for it in request.followers())
-                            await self._parker.park_unconfirmed(admission.state, suspends=suspends)
+                            assert request.task is not None
+                            await self._parker.park_unconfirmed(
+                                admission.state, request.task, suspends=suspends
+                            )
             raise
         finally:
             for new in new_runs:

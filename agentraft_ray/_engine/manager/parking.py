@@ -10,7 +10,7 @@ from agentraft_ray._engine.manager.run_registry import RunRegistry
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.records import RunParked, Wait
+from agentraft_ray._protocol.records import RunParked, TaskRecord, Wait
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
@@ -34,7 +34,9 @@ class RunParker(Generic[P]):
         self._tasks = tasks
         self._registry = registry
 
-    async def park_unconfirmed(self, admitted: RunState, *, suspends: bool) -> None:
+    async def park_unconfirmed(
+        self, admitted: RunState, task: TaskRecord, *, suspends: bool
+    ) -> None:
         """Mark a run as waiting for an owner after the call that submitted it was cancelled.
 
         The store may still create the run under this manager's lease, which would keep other owners
@@ -43,7 +45,7 @@ class RunParker(Generic[P]):
         logs = self._logs
         run_id = admitted.run_id
         # The store processes this after the first submission.
-        await logs.admit(run_id, admitted.task, admitted.plan)
+        await logs.admit(run_id, task, admitted.plan)
         state = await logs.fold(run_id)
         if (
             state.token.owner == self._owner.id

@@ -3,65 +3,71 @@
 from __future__ import annotations
 
 import contextlib
-import difflib
-import hashlib
+import copy
 import os
-import re
-import subprocess
-import uuid
-import weakref
-from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
-from pathlib import Path, PurePosixPath
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Self, final
 
-from agentraft_ray._util.private_files import open_private, private_folder
-from agentraft_ray._values.file import File, restored_file, stored_form
-from agentraft_ray._values.folders import tree
-from agentraft_ray._values.folders.rules import Rules, matching_paths
-from agentraft_ray._values.folders.tree import DIRECTORY, Entry
-from agentraft_ray.errors import FileUnavailable, FolderConflict, InvalidConfig
+from agentraft_ray._values.folders.applying import apply_changes
+from agentraft_ray._values.folders.archive import Archive
+from agentraft_ray._values.folders.bases import Base, restored_base
+from agentraft_ray._values.folders.capture import capture, exact_pattern
+from agentraft_ray._values.folders.changes import (
+    Change,
+    as_text,
+    compare,
+    pack_changes,
+    unpack_changes,
+)
+from agentraft_ray._values.folders.diff import describe_entry, diff_lines, note_line
+from agentraft_ray._values.folders.entries import (
+    DIRECTORY,
+    Changes,
+    Entry,
+    fill_directory,
+    is_file,
+    plain_digest,
+    printable,
+    remove_tree,
+)
+from agentraft_ray._values.folders.rules import Rules
+from agentraft_ray.errors import InvalidConfig
 
-_Pairs = dict[str, tuple[Entry | None, Entry | None]]
-_MAX_COMPARED_LINES = 20_000  # difflib is quadratic.
-
-
-class Base:
-    """The files of a folder at its capture."""
-
-    def __init__(self, file: File) -> None:
-        self.file = file
-
-    @cached_property
-    def content(self) -> tuple[dict[str, Entry], Rules]:
-        """The entries and the rules."""
-        return tree.unpack(self.file.read(), tuple[dict[str, Entry], Rules])
-
-
-# An output omits the base that its task has. Decoding the task puts the base here.
-_bases = weakref.WeakValueDictionary[str, Base]()
+_MAX_NAMED_PATHS = 100
 
 
 @final
 class Folder:
     """An immutable snapshot of a directory. Steps change it with `edits`.
 
+    It has the files that Git tracks or would add. It leaves out `.git`, and untracked `.env` files,
+    stores, Python environments, `node_modules` and caches. Folders are equal if they were captured
+    with equal files and have equal changes.
+
     Args:
-        path: The directory, which is read now and never written.
-        ignore: Patterns like those of .gitignore, over which they prevail. "!dist/" keeps `dist`.
-        keep_in: A directory that all nodes share. The files are stored there instead of in the log.
-        max_files: The limit on files, links and directories, also after each step.
+        path: The directory, which is read now. Only `apply_to` writes to it.
+        ignore: Patterns like those of .gitignore, which prevail over all other rules. For example,
+            "!dist/" keeps `dist`.
+        keep_in: A directory or a URL of object storage that all nodes can read. The captured files
+            are stored there once, instead of in each run.
+        max_files: The limit on files, links and directories, which also applies to each step.
         max_bytes: The limit on their total size.
 
     Raises:
-        InvalidFile: The directory exceeds a limit, or has a link that leaves it.
+        InvalidConfig: `path` is not a directory, or an option is invalid.
+        InvalidFile: The directory exceeds a limit, cannot be read, or has a link that leaves it.
+        FileUnavailable: `keep_in` cannot be written.
     """
 
-    _packed = b""  # The old and the new entry of each changed path.
-    _touched: tuple[str, ...] | None = None  # The paths that the latest step has changed.
-    _steps: tuple[str, ...] = ()
-    _omits_base = False
-    _base: Base | None
+    _base: Base
+    _base_digest: bytes
+    _digest: bytes
+    _original: str
+    _packed = b""
+    _unpacked: dict[str, Change] | None = None
+    _touched: tuple[str, ...] = ()  # The paths that the latest step has changed.
+    _steps: tuple[str, ...] = ()  # The steps that have edited it, in order.
 
     def __init__(
         self,
@@ -72,110 +78,183 @@ class Folder:
         max_files: int = 50_000,
         max_bytes: int = 256 * 1024**2,
     ) -> None:
-        root = Path(path).expanduser().resolve()
-        if not root.is_dir() or isinstance(ignore, str):
-            raise InvalidConfig(f"Folder needs a directory and a list of patterns, got {path!r}.")
+        root = _existing_directory(path)
+        patterns = list(ignore)
+        if isinstance(ignore, str) or not all(isinstance(it, str) for it in patterns):
+            raise InvalidConfig(f"ignore must be a list such as ['*.log'], got {ignore!r}.")
+        for name, limit in (("max_files", max_files), ("max_bytes", max_bytes)):
+            if type(limit) is not int or limit < 1:
+                raise InvalidConfig(f"{name} must be a positive integer, got {limit!r}.")
+        if keep_in is not None and "://" not in os.fspath(keep_in):
+            # Otherwise each capture would contain the earlier ones.
+            with contextlib.suppress(ValueError):
+                inner = Path(keep_in).expanduser().resolve().relative_to(root)
+                patterns.append(exact_pattern(str(inner)) if inner.parts else "/*.folder")
+        archive = capture(root, patterns, max_files, max_bytes)
+        self._base = Base.create(archive, keep_in)
+        self._digest = self._base_digest = plain_digest(archive.digest)
         self._original = str(root)
-        rules = Rules(list(ignore), max_files, max_bytes)
-        names = tree.walk(root, rules, _added_by_force(root, ignore), reads_rules=True)
-        entries = {name: it for name in names if (it := tree.read_entry(f"{root}/{name}"))}
-        tree.check_portable(root, entries)
-        self._base_id = self._digest = tree.digest_of([entries, rules])
-        data = tree.pack([entries, rules])
-        self._base = _bases[self._base_id] = Base(
-            File(data if keep_in is None else _keep(data, keep_in))
-        )
 
     @property
     def digest(self) -> str:
-        """The digest of the base and the changes. It is the same on every machine."""
-        return self._digest
+        """The digest of the captured files and the changes. It is the same on every machine."""
+        return self._digest.hex()
 
     @property
     def changed(self) -> list[str]:
-        """The files and links that differ from the captured directory."""
-        return [path for path, pair in self._pairs.items() if any(map(_is_file, pair))]
+        """The sorted paths of the files and links that differ from the captured directory."""
+        return [path for path, it in self._changes.items() if is_file(it.old) or is_file(it.new)]
 
     def paths(self) -> list[str]:
-        """Return the paths of all files and links."""
-        return sorted(path for path, entry in entries_of(self).items() if _is_file(entry))
+        """Return the sorted paths of all files and links.
 
-    def read(self, path: str) -> bytes:
-        """Return the content of a file, or the target of a link."""
-        entry = self._pairs[path][1] if path in self._pairs else _content(self)[0].get(path)
+        Raises:
+            FileUnavailable: The captured files cannot be read from the store or from `keep_in`.
+        """
+        entries = entries_of(self)
+        return [path for path in entries if entries.mode(path) != DIRECTORY]
+
+    def read(self, path: str | os.PathLike[str]) -> bytes:
+        """Return the content of a file, or the target of a link.
+
+        Args:
+            path: The path, relative to the folder.
+
+        Raises:
+            FileNotFoundError: The folder has no such file.
+            FileUnavailable: The captured files cannot be read from the store or from `keep_in`.
+        """
+        name = os.path.normpath(path)
+        change = self._changes.get(name)
+        entry = self._base.open().get(name) if change is None else change.new
         if entry is None or entry.mode == DIRECTORY:
-            raise FileNotFoundError(f"The folder has no file {path!r}.")
+            raise FileNotFoundError(f"The folder has no file {name!r}.")
         return entry.data
 
     def diff(self) -> str:
-        """Return all changes since the capture. `git apply` accepts the changes of text files."""
-        return "".join(line for path, pair in self._pairs.items() for line in _diff(path, *pair))
+        """Return all changes since the capture, in the format of `git diff`.
+
+        `git apply` accepts the changes of links and UTF-8 text files. Other files and directories
+        each have one line that starts with "#".
+        """
+        return "".join(_diff(self, reads_base=self._base.is_readable))
 
     def write_to(self, path: str | os.PathLike[str]) -> None:
-        """Write all files to a directory that is new or empty."""
-        entries = entries_of(self)
-        Path(path).mkdir(parents=True, exist_ok=True)
-        if any(Path(path).iterdir()):
-            raise InvalidConfig(f"{path} must be empty. To update it, use apply_to().")
-        tree.write_new(Path(path), entries)
+        """Write all files to a directory. After an error, the directory is left empty.
 
-    def apply_to(self, path: str | os.PathLike[str]) -> list[str]:
-        """Write only the changes to a directory, and return their paths. It is safe to repeat.
+        Args:
+            path: A directory that is new or empty.
 
         Raises:
-            FolderConflict: A changed path was edited there too. Nothing has been written.
+            InvalidConfig: The directory is not empty.
+            FileUnavailable: The captured files cannot be read from the store or from `keep_in`.
         """
-        root = Path(path).resolve(strict=True)
-        due: tree.Changes = {}
-        conflicts = []
-        for name, (old, new) in self._pairs.items():
-            parents = [str(it) for it in PurePosixPath(name).parents[:-1]]
-            blocked = [it for it in parents if _is_file(tree.read_entry(f"{root}/{it}"))]
-            now = None if blocked else tree.read_entry(f"{root}/{name}")
-            is_buried = (now == Entry(DIRECTORY) and _is_file(new)) and any(
-                str(it.relative_to(root)) not in self._pairs for it in (root / name).rglob("*")
-            )
-            if now not in (old, new) or is_buried or not self._pairs.keys() >= set(blocked):
-                conflicts.append(name)
-            elif now != new:
-                due[name] = new
-        if conflicts:
-            raise FolderConflict(
-                f"Nothing was written, because {conflicts} have changed in {root} since the "
-                "capture. Use write_to() with a new directory, and merge them.",
-            )
-        tree.write_changes(root, due)
-        return [name for name in self.changed if name in due]
+        entries = entries_of(self)
+        root = Path(path).expanduser()
+        root.mkdir(parents=True, exist_ok=True)
+        if any(root.iterdir()):
+            raise InvalidConfig(f"{root} must be empty. To update it, use apply_to().")
+        try:
+            fill_directory(str(root), entries.items())
+        except BaseException:
+            for written in (root / it for it in os.listdir(root) if it in entries):
+                if written.is_symlink() or written.is_file():
+                    written.unlink()
+                else:
+                    remove_tree(str(written))
+            raise
 
-    @cached_property
-    def _pairs(self) -> _Pairs:
-        return tree.unpack(self._packed, _Pairs) if self._packed else {}
+    def apply_to(self, path: str | os.PathLike[str]) -> list[str]:
+        """Write only the changes to a directory, either all or none. This is safe to repeat.
+
+        Args:
+            path: The captured directory, or another checkout of the same files.
+
+        Returns:
+            The paths of the files and links that this call has written or deleted.
+
+        Raises:
+            FolderConflict: A changed path was also edited in the directory.
+            InvalidConfig: `path` is not a directory.
+            OSError: The disk is full or cannot be written.
+        """
+        written = apply_changes(str(_existing_directory(path)), self._changes)
+        return [name for name in self.changed if name in written]
+
+    @property
+    def _changes(self) -> dict[str, Change]:
+        if self._unpacked is None:
+            self._unpacked = unpack_changes(self._packed)
+        return self._unpacked
+
+    @property
+    def _base_id(self) -> bytes:
+        return self._base.id
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
+    def __copy__(self) -> Self:
+        duplicate = object.__new__(type(self))
+        vars(duplicate).update(vars(self))
+        return duplicate
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Include the base, because the other process may have no access to the run."""
+        return restored_folder, (_stored_form(self, self._base.standalone_reference()),)
+
     def __eq__(self, other: object) -> bool:
-        return self.digest == other.digest if isinstance(other, Folder) else NotImplemented
+        return self._digest == other._digest if isinstance(other, Folder) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash(self.digest)
+        return hash(self._digest)
 
     def __repr__(self) -> str:
-        return f"Folder({self.digest[:12]}, {len(self.changed)} changed)"
+        return f"Folder({self._original!r}, {len(self.changed)} changed)"
 
 
-def _base_of(folder: Folder) -> Base:
-    folder._base = folder._base or _bases.get(folder._base_id)
-    if folder._base is None:
-        raise FileUnavailable(
-            f"{folder!r} holds only its changes here. Use apply_to() or diff(), or read it from "
-            "the result of its run."
-        )
-    return folder._base
+class FolderEntries(Mapping[str, Entry]):
+    """The entries of a folder by path, in sorted order. A file is expanded when it is looked up.
+
+    Attributes:
+        base: The entries at the capture.
+    """
+
+    def __init__(self, base: Archive, changes: Mapping[str, Change]) -> None:
+        self.base = base
+        self._changed = {path: it.new for path, it in changes.items()}
+
+    def mode(self, path: str) -> str:
+        """Return the mode of an entry without expanding it."""
+        return self[path].mode if path in self._changed else self.base.places[path].mode
+
+    def __getitem__(self, path: str) -> Entry:
+        entry = self._changed[path] if path in self._changed else self.base[path]
+        if entry is None:
+            raise KeyError(path)
+        return entry
+
+    def __contains__(self, path: object) -> bool:
+        if isinstance(path, str) and path in self._changed:
+            return self._changed[path] is not None
+        return path in self.base
+
+    def __iter__(self) -> Iterator[str]:
+        if not self._changed:
+            return iter(self.base)
+        kept = [path for path in self.base if path not in self._changed]
+        return iter(sorted(kept + [path for path, it in self._changed.items() if it is not None]))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
-def _content(folder: Folder) -> tuple[dict[str, Entry], Rules]:
-    return _base_of(folder).content
+def _existing_directory(path: str | os.PathLike[str]) -> Path:
+    if isinstance(path, str | os.PathLike) and os.fspath(path):
+        root = Path(path).expanduser().resolve()
+        if root.is_dir():
+            return root
+    raise InvalidConfig(f"path must be an existing directory, got {path!r:.300}.")
 
 
 def original_path(folder: Folder) -> Path:
@@ -185,132 +264,109 @@ def original_path(folder: Folder) -> Path:
 
 def touched_paths(folder: Folder) -> list[str]:
     """Return the paths that the latest step has changed."""
-    return list(folder._touched or ())
+    return list(folder._touched)
+
+
+def is_unchanged(folder: Folder) -> bool:
+    """Return True for the output of a step that has edited nothing."""
+    return bool(folder._steps) and not folder._touched
+
+
+def contains_edits(folder: Folder, other: Folder) -> bool:
+    """Return True if a folder equals `other`, or later steps have made it from `other`."""
+    if folder._base_digest != other._base_digest:
+        return False
+    if len(folder._steps) == len(other._steps):
+        return folder == other
+    return folder._steps[: len(other._steps)] == other._steps
+
+
+def base_of(folder: Folder) -> Base:
+    """Return the captured files of a folder, without reading them."""
+    return folder._base
 
 
 def rules_of(folder: Folder) -> Rules:
-    """Return what a folder ignores, and its limits."""
-    return _content(folder)[1]
+    """Return the ignore rules and limits of a folder. This may block."""
+    return folder._base.open().rules
 
 
-def entries_of(folder: Folder) -> dict[str, Entry]:
-    """Return all entries of a folder."""
-    merged = {**_content(folder)[0], **{path: new for path, (_, new) in folder._pairs.items()}}
-    return {path: entry for path, entry in merged.items() if entry is not None}
+def entries_of(folder: Folder) -> FolderEntries:
+    """Return all entries of a folder. This may block."""
+    return FolderEntries(folder._base.open(), folder._changes)
 
 
-def with_changes(folder: Folder, changes: tree.Changes, step: str, *, omits_base: bool) -> Folder:
-    """Return the folder that a step has made of another."""
-    base = _content(folder)[0]
-    latest = {path: new for path, (_, new) in folder._pairs.items()} | changes
-    pairs = {path: (base.get(path), new) for path, new in latest.items() if base.get(path) != new}
-    result = object.__new__(Folder)
-    result._base_id, result._base, result._omits_base = folder._base_id, folder._base, omits_base
-    result._original = folder._original
-    result._digest = tree.digest_of([folder._base_id, pairs]) if pairs else folder._base_id
-    result._packed = tree.pack(pairs) if pairs else b""
+def with_changes(folder: Folder, changes: Changes, step: str) -> Folder:
+    """Return the folder that a step has made from another. This may block."""
+    latest = {path: change.new for path, change in folder._changes.items()} | changes
+    result = copy.copy(folder)
+    result._unpacked = compare(folder._base.open(), latest)
+    result._packed = pack_changes(result._unpacked)
+    new = [(os.fsencode(path), change.new) for path, change in result._unpacked.items()]
+    result._digest = plain_digest([folder._base_digest, new]) if new else folder._base_digest
     result._touched = tuple(sorted(changes))
     result._steps = (*folder._steps, step)
     return result
 
 
-def stored_folder(folder: Folder, *, needs_base: bool) -> list[Any]:
-    """Return the data that a log stores for a folder."""
-    base = stored_form(_base_of(folder).file) if needs_base or not folder._omits_base else None
+def changes_size(folder: Folder) -> int:
+    """Return the bytes that the changes of a folder take in a log."""
+    return len(folder._packed)
+
+
+def stored_folder(folder: Folder) -> list[Any]:
+    """Return the data that a log stores for a folder. See `current_keeper` for its base."""
+    return _stored_form(folder, folder._base.stored_reference())
+
+
+def _stored_form(folder: Folder, reference: list[Any]) -> list[Any]:
     return [
-        folder.digest,
-        folder._base_id,
-        base,
+        folder._digest,
+        folder._base_digest,
+        folder._base.id,
+        reference,
         folder._packed,
-        folder._touched,
-        folder._steps,
-        folder._original,
+        [os.fsencode(path) for path in folder._touched],
+        list(folder._steps),
+        os.fsencode(folder._original),
     ]
 
 
 def restored_folder(stored: list[Any]) -> Folder:
     """Return the folder for a result of `stored_folder`, without unpacking it."""
+    digest, base_digest, base_id, reference, packed, touched, steps, original, *_ = stored
     folder = object.__new__(Folder)
-    folder._digest, folder._base_id, base, folder._packed, touched, steps, original = stored
-    folder._original = original
-    folder._touched, folder._steps = None if touched is None else tuple(touched), tuple(steps)
-    folder._omits_base = base is None
-    known = _bases.get(folder._base_id)
-    if base is not None and (known is None or stored_form(known.file) != base):
-        known = _bases[folder._base_id] = Base(restored_file(base))
-    folder._base = known
+    folder._digest = digest
+    folder._base_digest = base_digest
+    folder._base = restored_base(base_id, reference)
+    folder._packed = packed
+    folder._touched = tuple(map(os.fsdecode, touched))
+    folder._steps = tuple(steps)
+    folder._original = os.fsdecode(original)
     return folder
 
 
-def with_base(output: Any, read_inputs: Callable[[], Any]) -> Any:
-    """Give a decoded output its base, if it is a folder and no task in this process has that."""
-    if type(output) is Folder and output._base is None:
-        _inputs = read_inputs()  # They keep the base in `_bases`.
-        output._base = _bases.get(output._base_id)
-    return output
-
-
 def describe(folder: Folder) -> str:
-    """Return the text that judges, reviewers and exports receive. It needs no base."""
-    if folder._touched is None:
+    """Return the text that judges, reviewers and exports receive. This never reads the base."""
+    if not folder._steps:
         return f"A folder without changes ({folder.digest[:12]})."
+    touched = [printable(path) for path in folder._touched[:_MAX_NAMED_PATHS]]
+    if (more := len(folder._touched) - len(touched)) > 0:
+        touched.append(f"and {more:,} more")
     return (
-        f"A folder ({folder.digest[:12]}). The step {folder._steps[-1]!r} has changed "
-        f"{list(folder._touched)}. All changes since its capture:\n{folder.diff()}"
+        f"A folder ({folder.digest[:12]}). The step {folder._steps[-1]!r} has changed {touched}. "
+        f"All changes since its capture:\n{''.join(_diff(folder, reads_base=False))}"
     )
 
 
-def _is_file(entry: Entry | None) -> bool:
-    return entry is not None and entry.mode != DIRECTORY
-
-
-def _diff(path: str, old: Entry | None, new: Entry | None) -> Iterator[str]:
-    a, b = (it if path.isprintable() else repr(it) for it in (f"a/{path}", f"b/{path}"))
-    if Entry(DIRECTORY) in (old, new):
-        yield f"# {'new' if new == Entry(DIRECTORY) else 'deleted'} directory {b}\n"
-    old, new = (it if _is_file(it) else None for it in (old, new))
-    if old is None and new is None:
-        return
-    yield f"diff --git {a} {b}\n"
-    if old is None or new is None:
-        yield f"{'deleted' if old else 'new'} file mode {(old or new).mode}\n"
-    elif old.mode != new.mode:
-        yield f"old mode {old.mode}\nnew mode {new.mode}\n"
-    data = [it.data if it else b"" for it in (old, new)]
-    before, after = map(_lines, data)
-    if before is None or after is None:
-        sizes = (f"{len(it):,} bytes, sha256 {hashlib.sha256(it).hexdigest()[:16]}" for it in data)
-        yield "Not shown, because it is binary or too long: {} -> {}\n".format(*sizes)
-        return
-    for line in difflib.unified_diff(
-        before, after, a if old else "/dev/null", b if new else "/dev/null"
-    ):
-        yield line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
-
-
-def _lines(data: bytes) -> list[str] | None:
-    with contextlib.suppress(UnicodeDecodeError):
-        if b"\0" not in data and data.count(b"\n") <= _MAX_COMPARED_LINES:
-            return re.findall(r"[^\n]*\n|[^\n]+", data.decode())
-    return None
-
-
-def _added_by_force(root: Path, ignore: Sequence[str]) -> set[str]:
-    """Return the files that git tracks although a .gitignore matches them, and their parents."""
-    command = ["git", "ls-files", "-z", "--cached", "--ignored", "--exclude-standard"]
-    try:
-        listed = subprocess.run(command, cwd=root, capture_output=True, check=False).stdout  # noqa: S603
-    except FileNotFoundError:
-        return set()
-    names = set(filter(None, os.fsdecode(listed).split("\0")))
-    files = map(PurePosixPath, names.difference(matching_paths(ignore, names)))
-    return {str(it) for file in files for it in (file, *file.parents[:-1])}
-
-
-def _keep(data: bytes, directory: str | os.PathLike[str]) -> Path:
-    target = private_folder(Path(directory)) / f"{hashlib.sha256(data).hexdigest()}.folder"
-    with open_private(new := target.with_suffix(f".{uuid.uuid4().hex}"), "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    return new.replace(target)
+def _diff(folder: Folder, *, reads_base: bool) -> Iterator[str]:
+    for path, (old, new, old_digest) in folder._changes.items():
+        if not old_digest:
+            yield from diff_lines(path, old, new)
+        elif reads_base:
+            yield from diff_lines(path, folder._base.open()[path], new)
+        else:
+            yield note_line(path, f"was binary or large, and is now {describe_entry(new)}")
+            # A check must see everything that a step has written.
+            if new is not None and as_text(new.data):
+                yield from diff_lines(path, Entry(new.mode), new)

@@ -133,6 +133,8 @@ class ExperimentInterceptor:
         scope = self._scope
         if not scope.results or trace is None or trace.kind != "tool":
             return None
+        if call.uses_files:  # Its result depends on the files, and it may have to change them.
+            return None
         shown = None if call.spec.arguments else encode_arguments(trace.arguments(), Limits())
         key = call_key(trace.name, call.spec.arguments, shown.data if shown else None)
         equal = [result for result in scope.results if result.key == key]

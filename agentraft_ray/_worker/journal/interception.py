@@ -60,10 +60,12 @@ class Substitute(NamedTuple):
     Attributes:
         data: The encoded result.
         view: The result as the trace shows it; see `CallDetails.view`.
+        source: The recorded call whose files the working copy receives, or None.
     """
 
     data: bytes
     view: Payload | None = None
+    source: CallRecorded | None = None
 
 
 class ChangedArguments(NamedTuple):
@@ -106,6 +108,9 @@ class InterceptedCall(Protocol):
 
     @property
     def ctx(self) -> StepContext: ...
+
+    @property
+    def uses_files(self) -> bool: ...
 
     def encode(self, output: Any) -> bytes: ...
 

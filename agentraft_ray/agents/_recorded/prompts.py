@@ -12,6 +12,7 @@ import msgspec
 from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.identity import digest
+from agentraft_ray._util.workdirs import relocate_bytes, relocate_text
 from agentraft_ray.agents._recorded.clocks import without_clock
 
 Message = tuple[Literal["system", "user", "assistant", "tool"], str]
@@ -40,14 +41,14 @@ def digest_of(*values: Any) -> bytes:
 
 
 def as_text(value: Any) -> str:
-    """Return request data as canonical JSON, with digests in place of bytes."""
+    """Return request data as canonical JSON, with digests for bytes and a neutral workdir."""
 
     def convert(item: object) -> object:
         if isinstance(item, bytes | bytearray):
             return digest(bytes(item)).hex()
         return dict(item) if isinstance(item, Mapping) else str(item)
 
-    return json.dumps(value, sort_keys=True, default=convert)
+    return relocate_text(json.dumps(value, sort_keys=True, default=convert))
 
 
 def text_of(content: Any) -> str:
@@ -101,7 +102,7 @@ class PartCache:
             data = _encode(item)
         except UnicodeEncodeError:  # a lone surrogate
             data = as_text(item).encode()
-        if (part := self._parts.get(exact := digest(data))) is None:
+        if (part := self._parts.get(exact := digest(relocate_bytes(data)))) is None:
             if len(self._parts) >= _MAX_PARTS:
                 self._parts.clear()
             messages = list(_messages_in(item))

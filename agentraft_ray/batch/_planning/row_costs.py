@@ -40,7 +40,7 @@ class RowCost(NamedTuple):
 
 def task_size(task: TaskRecord) -> int:
     """Return the bytes of a row's goal and inputs. A file with a location is not part of them."""
-    return len(task.goal) + len(task.inputs)
+    return task.size_bytes
 
 
 def input_size(task: TaskRecord) -> int:

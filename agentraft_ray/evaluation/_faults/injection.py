@@ -408,7 +408,7 @@ class TrialInterceptor:
         if self.has_had_effect and not (is_sibling and record.details.kind == "model"):
             return None
         self._charge(call, record)
-        return Substitute(CallOutcome.of(record).data, record.details.view)
+        return Substitute(CallOutcome.of(record).data, record.details.view, record)
 
     def child(self, pipeline: Pipeline) -> Pipeline:
         """Return the pipeline to use for a child run in this trial."""
@@ -479,7 +479,7 @@ class TrialInterceptor:
             view = None
         self.is_injected = True
         self._charge(call, record)
-        return Substitute(changed, view)
+        return Substitute(changed, view, record)
 
     def _charge(self, call: InterceptedCall, record: CallRecorded) -> None:
         assert record.details is not None
@@ -501,7 +501,7 @@ class TrialInterceptor:
                 self._charge(call, record)
                 if outcome.cause is not None:
                     raise outcome.cause
-                return Substitute(outcome.data)
+                return Substitute(outcome.data, source=record)
         return None
 
     async def _stub(self, call: InterceptedCall) -> Substitute:

@@ -1,0 +1,69 @@
+"""The differences between a folder and its base."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from agentraft_ray._values.folders.entries import Entry, plain_digest
+
+# The old texts let people read a diff without the base. Beyond this total, the base supplies them.
+_MAX_OLD_BYTES = 2 * 1024**2
+
+
+class Change(NamedTuple):
+    """The entries of a path in the base and in the folder. None means that the path is absent.
+
+    Attributes:
+        old_digest: The digest of the old entry if its data is omitted, and otherwise b"".
+    """
+
+    old: Entry | None
+    new: Entry | None
+    old_digest: bytes = b""
+
+    def is_old(self, entry: Entry | None) -> bool:
+        """Return True if an entry equals that of the base."""
+        return plain_digest(entry) == self.old_digest if self.old_digest else entry == self.old
+
+
+def compare(base: Mapping[str, Entry], latest: Mapping[str, Entry | None]) -> dict[str, Change]:
+    """Return the change of each path in `latest` that differs from the base, sorted by path."""
+    changes = {}
+    old_bytes = 0
+    for path in sorted(latest):
+        old = base.get(path)
+        if old == latest[path]:
+            continue
+        if old and (as_text(old.data) is None or old_bytes + len(old.data) > _MAX_OLD_BYTES):
+            changes[path] = Change(Entry(old.mode), latest[path], plain_digest(old))
+        else:
+            changes[path] = Change(old, latest[path])
+            old_bytes += len(old.data) if old else 0
+    return changes
+
+
+def as_text(data: bytes) -> str | None:
+    """Return the content of a UTF-8 text file, or None for any other file."""
+    try:
+        return None if b"\0" in data else data.decode()
+    except UnicodeDecodeError:
+        return None
+
+
+def pack_changes(changes: Mapping[str, Change]) -> bytes:
+    """Return the stored form of changes."""
+    rows = [(os.fsencode(path), change) for path, change in changes.items()]
+    return zlib.compress(msgspec.msgpack.encode(rows)) if rows else b""
+
+
+def unpack_changes(data: bytes) -> dict[str, Change]:
+    """Return the changes for a result of `pack_changes`."""
+    if not data:
+        return {}
+    rows = msgspec.msgpack.decode(zlib.decompress(data), type=list[tuple[bytes, Change]])
+    return {os.fsdecode(path): change for path, change in rows}
