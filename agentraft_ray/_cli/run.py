@@ -6,6 +6,7 @@ import contextlib
 import json
 import signal
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,6 +17,13 @@ from agentraft_ray._cli.coordinators import (
     connect_or_launch,
     in_process,
     resolve_pipeline,
+)
+from agentraft_ray._cli.folders import (
+    apply_option,
+    apply_result,
+    capture_folders,
+    folder_option,
+    print_diff,
 )
 from agentraft_ray._cli.options import (
     RunOptions,
@@ -54,6 +62,7 @@ from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.cluster._pipeline_references import build_budget, keep, load_pipeline
@@ -90,6 +99,8 @@ _DECISIONS = {
     metavar="NAME=VALUE",
     help="An input of the task. VALUE is parsed as JSON if possible. May be repeated.",
 )
+@folder_option
+@apply_option
 @click.option(
     "--id",
     "run_id",
@@ -108,6 +119,8 @@ def run(
     pipeline: str,
     goal: str | None,
     inputs: tuple[str, ...],
+    folders: tuple[str, ...],
+    apply_to: Path | None,
     run_id: str | None,
     verifier: str,
     on_cluster: bool,
@@ -127,6 +140,7 @@ def run(
     \b
     Examples:
       agentraft run memo --goal "Write the Q3 board memo" --input quarter=3
+      agentraft run repair --goal "Repair add()" --folder repo=./shop --apply ./shop
       agentraft run pipeline:pipeline --goal g --budget tokens=50000
       agentraft run pipeline:pipeline --goal g --cluster --json | jq .output
     """  # noqa: D301
@@ -135,13 +149,14 @@ def run(
             "--goal is required. For a file of tasks, use `agentraft batch run`."
         )
     add_project_to_path()
-    task = _task(goal, inputs, run_id)
+    task = _task(goal, inputs, folders, run_id)
     return _execute(
         printer,
         deployment,
         resolve_pipeline(pipeline, verifier, settings),
         [task.id],
         lambda coordinator, _: coordinator.run(task),
+        apply_to=apply_to,
         on_cluster=on_cluster,
         quiet=quiet,
     )
@@ -149,6 +164,7 @@ def run(
 
 @click.command()
 @click.argument("run_ids", nargs=-1, required=True)
+@apply_option
 @pipeline_option
 @verifier_option
 @cluster_option
@@ -158,6 +174,7 @@ def run(
 @store_options
 def resume(
     run_ids: tuple[str, ...],
+    apply_to: Path | None,
     pipeline: str,
     verifier: str,
     on_cluster: bool,
@@ -175,8 +192,11 @@ def resume(
     Examples:
       agentraft resume memo-17
       agentraft resume memo-17 memo-18 --json
+      agentraft resume fix-7 --apply ./shop
       agentraft resume old-run --pipeline pipeline:pipeline
     """  # noqa: D301
+    if apply_to is not None and len(run_ids) > 1:
+        raise click.UsageError("--apply needs a single run.")
     _require_pipeline(pipeline, verifier, settings.given)
     add_project_to_path()
     return _execute(
@@ -185,6 +205,7 @@ def resume(
         resolve_pipeline(pipeline, verifier, settings),
         run_ids,
         lambda coordinator, run_id: coordinator.resume(run_id),
+        apply_to=apply_to,
         on_cluster=on_cluster,
         quiet=quiet,
     )
@@ -312,6 +333,7 @@ def _execute(
     *,
     on_cluster: bool,
     quiet: bool,
+    apply_to: Path | None = None,
 ) -> int:
     """Call `start` for one run after another, print the results, and return the exit code.
 
@@ -349,11 +371,15 @@ def _execute(
                     with contextlib.suppress(AgentRaftError):  # The run may not exist yet.
                         results.append(coordinator.connection.block_on(coordinator.result(run_id)))
                 break
-    return _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
+    code = _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
+    if apply_to is None or interrupted:
+        return code
+    return worst([code, apply_result(printer, results[0], apply_to)])
 
 
-def _task(goal: str, inputs: Sequence[str], run_id: str | None) -> Task:
+def _task(goal: str, inputs: Sequence[str], folders: Sequence[str], run_id: str | None) -> Task:
     values = {name: _value(text) for name, text in map(pair, inputs)}
+    values |= capture_folders(folders, list(values))
     return Task(goal, values, run_id) if run_id is not None else Task(goal, values)
 
 
@@ -427,7 +453,9 @@ def _document(result: RunResult) -> dict[str, Any]:
 
 
 def _print_result(printer: Printer, result: RunResult) -> None:
-    if result.success:
+    if result.success and isinstance(result.output, Folder):
+        print_diff(result.output.diff(), is_exact=False)
+    elif result.success:
         output = output_as_json(result.output)
         printer.line(
             output if isinstance(output, str) else json.dumps(output, indent=2, ensure_ascii=False)

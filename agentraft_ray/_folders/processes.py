@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 
 _KEPT_BYTES = 32 * 1024  # at each end of the output
 _READ_BYTES = 1024**2  # the largest pipe that Linux allows by default
 _POLL_S = 0.02
+_MAX_RESCUED_LINES = 20
+_COLORS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+
+FAILURE_LINE = r"\n[ \t]*((?:not ok |FAIL|--- FAIL|ERROR|E   |error(?:\[|:)|✖|●)[^\n]{0,200})"
+"""The lines in which test runners name a failure. Some report it only amid the passed tests."""
 
 
 def run_process(
@@ -75,6 +82,7 @@ class _Output:
         self._poller.register(descriptor, select.POLLIN)
         self._kept = bytearray()
         self._omitted = 0
+        self._rescued: list[bytes] = []
 
     def read(self, wait_s: float) -> bool:
         """Read what has arrived, and return False if the pipe has been closed."""
@@ -83,10 +91,17 @@ class _Output:
         chunk = os.read(self._descriptor, _READ_BYTES)
         self._kept += chunk
         if (excess := len(self._kept) - 2 * _KEPT_BYTES) > 0:
+            if room := _MAX_RESCUED_LINES - len(self._rescued):
+                # A line may start in the omitted part, and end behind it.
+                found = re.finditer(FAILURE_LINE.encode(), bytes(self._kept[_KEPT_BYTES:]))
+                self._rescued += [line[1] for line in islice(found, room) if line.start() < excess]
             del self._kept[_KEPT_BYTES : _KEPT_BYTES + excess]
             self._omitted += excess
         return bool(chunk)
 
     def text(self) -> str:
-        gap = b"\n[%d bytes omitted]\n" % self._omitted if self._omitted else b""
-        return (self._kept[:_KEPT_BYTES] + gap + self._kept[_KEPT_BYTES:]).decode(errors="replace")
+        gap = b""
+        if self._omitted:
+            gap = b"\n".join([b"", *self._rescued, b"[%d bytes omitted]" % self._omitted, b""])
+        data = self._kept[:_KEPT_BYTES] + gap + self._kept[_KEPT_BYTES:]
+        return _COLORS.sub("", data.decode(errors="replace"))  # A project may force colours.

@@ -36,6 +36,15 @@ def one_line(text: str) -> str:
     return replace_hidden(re.sub(r"\r?\n|\t", " ", text), format_code_point).replace("\n", " ")
 
 
+def print_highlighted(text: str, language: str) -> None:
+    """Print a text in the colours of its syntax. Its control characters must be escaped."""
+    from rich.console import Console
+    from rich.syntax import Syntax
+
+    colored = Syntax(text, language, theme="ansi_light").highlight(text)
+    Console().print(colored, soft_wrap=True, end="")
+
+
 def table_text(rows: Iterable[Sequence[object]], styles: Mapping[str, str] | None = None) -> str:
     """Return rows in aligned columns.
 

@@ -1,6 +1,7 @@
 // Displays the values of a run: outputs, arguments, results and verdicts. All of them are untrusted, and are inserted as text.
 
 import { get } from "./api.js";
+import { diffBox } from "./diff.js";
 import { bytes, h, number, replace } from "./dom.js";
 
 const COLLAPSED_CHARS = 600;
@@ -36,6 +37,10 @@ export function outputBox(path, wanted, signal) {
     try {
       const found = await get(`${path}/output?${new URLSearchParams({ ...wanted, start })}`, signal);
       if (start && found.digest !== box.dataset.digest) throw new Error("The output has changed. Reload this page.");
+      if (found.diff) {
+        box.dataset.digest = found.digest;
+        return replace(box, diffBox(found.diff));
+      }
       if (!start) text.textContent = "";
       text.append(...highlighted(found.text, found.highlights));
       box.dataset.digest = found.digest;

@@ -92,9 +92,9 @@ async def test_a_workspace_links_to_the_copy(repo: Path, sandbox: bool) -> None:
 
 @needs_sandbox
 async def test_a_step_cannot_replace_the_interpreter(repo: Path) -> None:
-    make_environment(repo / ".venv")
-    check = CommandVerifier([".venv/bin/python", "check.py"])
-    assert "['.venv']" in await hint_for(repo, check, {".venv/bin/python": "#!/bin/sh\n"})
+    make_environment(repo / "venv")
+    check = CommandVerifier(["venv/bin/python", "check.py"])
+    assert "['venv']" in await hint_for(repo, check, {"venv/bin/python": "#!/bin/sh\n"})
 
 
 @needs_sandbox
@@ -265,3 +265,15 @@ async def test_a_folder_from_another_node_is_checked(repo: Path, home: Path) -> 
 def test_invalid_options_are_rejected(options: dict[str, object]) -> None:
     with pytest.raises(InvalidConfig, match="must"):
         CommandVerifier(**{"command": ["true"], **options})
+
+
+async def test_the_hint_names_a_failure_amid_passed_tests(repo: Path) -> None:
+    passed = "yes 'ok 1 - passes' | head -20000"
+    script = (
+        f"{passed}; echo '  not ok 2 - adds'; {passed}; printf '\\033[31m1 failed\\033[0m'; false"
+    )
+    write(repo, {"run.sh": script})
+    hint = await hint_for(repo, CommandVerifier(["sh", "run.sh"], sandbox=False), {"new": ""})
+    assert "not ok 2 - adds" in hint
+    assert hint.endswith("\n1 failed")
+    assert len(hint) < 2_000
