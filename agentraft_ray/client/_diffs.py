@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from agentraft_ray._util.untrusted_text import replace_hidden
-from agentraft_ray._values.folders.entries import LINK, is_file
+from agentraft_ray._values.folders.entries import EXECUTABLE, LINK, PLAIN, is_file
 from agentraft_ray._values.folders.value import Folder, diff_path, touched_paths
 
 # A browser draws this much in about a second.
@@ -77,8 +77,8 @@ def _file_diff(
     notes = []
     if new and new.mode == LINK:
         notes.append("symbolic link")
-    elif new and is_file(new) and (old.mode if old and is_file(old) else "100644") != new.mode:
-        notes.append(f"mode {new.mode}")
+    elif new and is_file(new) and (old.mode if old and is_file(old) else PLAIN) != new.mode:
+        notes.append("executable" if new.mode == EXECUTABLE else "an ordinary file now")
     lines: list[str] = []
     is_complete, is_in_hunk = True, False
     for ended in diff_path(folder, path, reads_base=False):

@@ -42,7 +42,7 @@ def test_reviewer_rejects_and_accepts_a_diff(
     for expected in (HOSTILE.replace("\u202e", "\\u202e"), "++ b/other", "<b>notes.txt"):
         assert expected in text
     assert "binary, from no file to 5 bytes" in text
-    assert "mode 100755" in text
+    assert "executable" in text
     assert text.index("calc.py") < text.index("Changed by earlier steps") < text.index("old.txt")
     assert (
         page.js("return document.querySelectorAll('.diff :is(img, b), .item textarea').length") == 0

@@ -27,9 +27,15 @@ from tests.docs.pages import (
     page_id,
     program_of,
 )
+from tests.sandbox import needs_sandbox
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if program_of(page)], ids=page_id)
+CODING = DOCS / "how-to" / "coding.md"
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if program_of(page) and page != CODING], ids=page_id
+)
 def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     for block in blocks_of(page):
         if block.file_name:
@@ -37,6 +43,14 @@ def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     program = program_of(page)
     environment = {**ENVIRONMENT, "PYTHONWARNINGS": "error"}
     assert output_of(program, tmp_path, environment) == expected_output(program)
+
+
+@needs_sandbox
+@pytest.mark.server
+def test_coding_guide_runs(tmp_path: Path) -> None:
+    test_python_blocks_run(CODING, tmp_path)
+    follow_tutorial(blocks_of(CODING), tmp_path)
+    assert "a + b" in (tmp_path / "shop/calc.py").read_text()
 
 
 @pytest.mark.server
