@@ -36,8 +36,8 @@ def find_workdirs(text: str, workdir: str) -> list[tuple[int, int, str]]:
         start = match.start() - int(match["length"], 16)
         if start >= previous_end and text[start] == "/":
             found.append((start, match.end(), workdir))
-        else:  # The text has only the end of the path.
-            found.append((*match.span(), workdir[workdir.rindex(MARK) :]))
+        elif workdir == NEUTRAL:  # The text has only the end, which may continue another text.
+            found.append((*match.span(), NEUTRAL))
         previous_end = match.end()
     return found
 

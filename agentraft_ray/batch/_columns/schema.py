@@ -15,6 +15,8 @@ from typing import Any
 from agentraft_ray._util.version_ids import covers
 from agentraft_ray._values.codec import MAX_NESTING
 from agentraft_ray._values.file import File
+from agentraft_ray._values.folders.entries import printable
+from agentraft_ray._values.folders.value import Folder, original_path
 from agentraft_ray._values.instances import json_like
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.batch._columns.arrow_views import rows_at
@@ -134,7 +136,12 @@ def scalar_kind(value: object) -> str:
 
 
 def with_locations(value: Any, depth: int = 0) -> Any:
-    """Replace each file in a cell with its location, or with its bytes if it has none."""
+    """Replace each file in a cell with its location, or with its bytes if it has none.
+
+    A folder becomes the path at which it was captured.
+    """
+    if isinstance(value, Folder):
+        return printable(str(original_path(value)))
     if isinstance(value, File):
         return json_like(value) if value.location or value.pages else value.read()
     if type(value) is dict and depth <= MAX_NESTING:

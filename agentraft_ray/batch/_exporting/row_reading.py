@@ -7,13 +7,16 @@ from collections.abc import Sequence
 from typing import Any
 
 from agentraft_ray._protocol.records import Answers, TaskRecord
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.folders.bases import current_keeper
 from agentraft_ray.batch._context import BatchContext
 from agentraft_ray.batch._exporting.included import read_row_tasks
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._rows.outcomes import read_output
 from agentraft_ray.batch._rows.right_answers import get_right_value
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Result
+from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
@@ -38,8 +41,11 @@ async def read_rows(
     large = iter(await asyncio.gather(*reads))
     rows = []
     for entry, result in results:
-        output = output_type.decode(result.output or next(large)) if result else None
-        rows.append(build_row(table, entry, output, tasks.get(entry.position)))
+        run_id = table.run_id(entry, result.generation) if result else table.run_id(entry)
+        blobs = RunBlobs(client.store, client.logs.cipher, run_id)
+        with assigned(current_keeper, blobs.keeper()):
+            output = output_type.decode(result.output or next(large)) if result else None
+            rows.append(build_row(table, entry, output, tasks.get(entry.position)))
     return rows
 
 

@@ -75,25 +75,29 @@ class RunBlobs:
 
 
 class RunKeeper:
-    """The `BaseKeeper` for the values of a run.
+    """The `BaseKeeper` for the values of a run."""
 
-    Attributes:
-        output: The committed output that is being decoded, if it is stored as a blob.
-    """
-
-    __slots__ = ("_bases", "_read", "output", "run_id")
+    __slots__ = ("_bases", "_is_stored", "_output", "_read", "run_id")
 
     def __init__(self, run_id: str, read: ReadBlob) -> None:
         self.run_id = run_id
-        self.output: bytes | None = None
         self._read = read
-        self._bases: dict[bytes, Base] = {}
+        self._bases: dict[bytes, Base] = {}  # The bases that the run is known to store, by id.
+        self._is_stored = False
+        self._output: bytes | None = None
 
-    def for_output(self, data: bytes) -> RunKeeper:
-        """Return a keeper for an output that is a blob, to which later outputs may refer."""
+    def for_stored_value(self, output: bytes | None = None) -> RunKeeper:
+        """Return a keeper for the run's task or an output, to which later values may refer.
+
+        A step also decodes the values of other runs, so this keeper itself remembers no base.
+
+        Args:
+            output: The encoded output, if it is a blob.
+        """
         keeper = RunKeeper(self.run_id, self._read)
-        keeper.output = data
         keeper._bases = self._bases
+        keeper._is_stored = True
+        keeper._output = output
         return keeper
 
     def refer_to(self, base: Base) -> Reference | None:
@@ -110,13 +114,14 @@ class RunKeeper:
             return self._bases[base.id]
         if kind != "inline":
             base.load = partial(_load, self._read, self.run_id, base.id, base.reference)
-        elif self.output is not None:
+        elif self._output is not None:
             base.load = partial(bytes, place)
-            base.reference = ["output", digest(self.output)]
+            base.reference = ["output", digest(self._output)]
         else:
             return base
         base.run_id = self.run_id
-        self._bases[base.id] = base
+        if self._is_stored:
+            self._bases[base.id] = base
         return base
 
 
@@ -171,9 +176,8 @@ def decode_committed(data: bytes, wanted: Any, blobs: RunBlobs, plan: Plan) -> A
     keeper = current_keeper.get()
     if not (isinstance(keeper, RunKeeper) and keeper.run_id == blobs.run_id):
         keeper = blobs.keeper()
-    if len(data) > plan.policies.max_inline_bytes:
-        keeper = keeper.for_output(data)
-    with assigned(current_keeper, keeper):
+    is_blob = len(data) > plan.policies.max_inline_bytes
+    with assigned(current_keeper, keeper.for_stored_value(data if is_blob else None)):
         return decode_output(data, wanted)
 
 

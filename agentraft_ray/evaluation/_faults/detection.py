@@ -14,7 +14,7 @@ from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.output_keys import key_of
-from agentraft_ray.checkpoint._log.outputs import History, PastType, task_copy
+from agentraft_ray.checkpoint._log.outputs import History, PastType
 from agentraft_ray.evaluation._faults.injection import Injection
 from agentraft_ray.evaluation._faults.recording import Recording
 from agentraft_ray.evaluation._faults.sandbox import SandboxRun
@@ -41,7 +41,8 @@ class Detector:
 
     def decode(self, step: int, data: bytes) -> Any:
         """Decode an output using the step's declared type."""
-        return PastType(self._compiled.output_types[step % self.plan.width]).decode(data)
+        with self._clean.reading_folders():
+            return PastType(self._compiled.output_types[step % self.plan.width]).decode(data)
 
     async def output(self, injection: Injection) -> tuple[TrialRun, Cost]:
         """Return whether the verifiers detect a changed output, and the cost of their verdict."""
@@ -60,7 +61,7 @@ class Detector:
         if self.plan.step(step).stage(tally.stage if tally else 0).margin < 2:
             return False
         function = self._compiled.functions[step % self.plan.width]
-        task = task_copy(clean.state.task)
+        task = clean.task()
         return await key_of(injection.data, function, task) != await key_of(
             clean.output(step), function, task
         )
@@ -116,8 +117,9 @@ class Detector:
         timeout_s = self._compiled.plan.policies.verifier_timeout_s
 
         def request() -> VerifyInput:
-            output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
-            task = task_copy(clean.state.task)
+            with clean.reading_folders():
+                output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
+            task = clean.task()
             attempt = clean.commit(step).certificate.attempt
             return VerifyInput(
                 task,

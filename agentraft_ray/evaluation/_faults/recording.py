@@ -6,6 +6,7 @@ import dataclasses
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -36,14 +37,19 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.folders.bases import current_keeper
 from agentraft_ray._worker.journal.interception import BUILT_IN_READS
+from agentraft_ray.checkpoint._log.folder_bases import RunKeeper
+from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
 from agentraft_ray.evaluation._faults.simulation import SimulatedCall
+from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
 
@@ -369,6 +375,17 @@ class Recording:
     def data(self, payload: Payload) -> bytes:
         """Return the content of a payload, which may be stored as a blob."""
         return self._logs.blobs[payload.digest] if payload.data is None else payload.data
+
+    def task(self) -> Task:
+        """Return a private copy of the run's task."""
+        return task_copy(self.state.task, self._keeper())
+
+    def reading_folders(self) -> AbstractContextManager[None]:
+        """Return a block in which decoded folders find their captured files in this recording."""
+        return assigned(current_keeper, self._keeper())
+
+    def _keeper(self) -> RunKeeper:
+        return RunKeeper(self.run_id, self._logs.blobs.get)
 
     def trace(self, step: int) -> tuple[TracedCall, ...]:
         """Return the calls of a committed step as its verifier saw them."""

@@ -75,7 +75,8 @@ class StoredRuns:
         status = "waiting" if run.state.finished is None else run.state.finished.outcome
         if status != "succeeded":
             stopped = TaskResult.unusable(run_id, "The stored run has not succeeded.", status)
-            return Case(run_id, run.state.task, assessed=stopped, answer=answer)
+            task = await self.call(self.client.logs.with_blob_data(run_id, run.state.task))
+            return Case(run_id, task, assessed=stopped, answer=answer)
         try:
             recording = (await self._before_checks(run)).under(plan).encode()
         except FingerprintMismatch as error:

@@ -1,0 +1,151 @@
+"""Tests of `apply_to`, `write_to` and `diff`."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Folder
+from agentraft_ray.errors import FolderConflict, InvalidConfig
+from tests.folders.test_capture import ODD_NAMES
+from tests.folders.trees import append, edited, git, needs_git, tree_of, write
+
+
+@pytest.fixture
+def mixed(shop: Path) -> Path:
+    (shop / "alias").symlink_to("price.txt")
+    return write(shop, {"tree/inner/a": "x", "leaf": "x", "gone/a": "x", "crlf": "a\r\nb\r\nc"})
+
+
+def change_everything(root: Path) -> None:
+    shutil.rmtree(root / "tree")
+    shutil.rmtree(root / "gone")
+    for name in ("leaf", "alias"):
+        (root / name).unlink()
+    write(root, {"tree": "file", "leaf/deep/a": "x", "alias": "x\n", "crlf": "a\r\nB\r\nc"})
+    write(root, {"price.txt": "110", "blank": "", **dict.fromkeys(ODD_NAMES, "odd\f\n")})
+    (root / "log.txt").chmod(0o755)
+    (root / "link").symlink_to("tree")
+
+
+async def test_apply_equals_the_edits_and_is_safe_to_repeat(mixed: Path, tmp_path: Path) -> None:
+    folder = await edited(mixed, change_everything)
+    change_everything(expected := shutil.copytree(mixed, tmp_path / "expected", symlinks=True))
+    (mixed / "price.txt").chmod(0o640)
+    assert folder.apply_to(mixed) == folder.changed
+    assert tree_of(mixed) == tree_of(expected)
+    assert (mixed / "price.txt").stat().st_mode & 0o777 == 0o640
+    assert folder.apply_to(mixed) == []
+
+
+@needs_git
+async def test_git_applies_the_diff_and_skips_binary_files(mixed: Path, tmp_path: Path) -> None:
+    write(mixed, {"long": "".join(f"{it}\n" for it in range(30_000)), "old.bin": b"\0"})
+
+    def change(root: Path) -> None:
+        change_everything(root)
+        write(root, {"long": f"first\n{(root / 'long').read_text()}last"})
+
+    folder = await edited(
+        mixed, lambda root: change(write(root, {"new.bin": b"\0\1", "old.bin": b"\0\2"}))
+    )
+    change(expected := shutil.copytree(mixed, tmp_path / "expected", symlinks=True))
+    git(mixed, "apply", stdin=folder.diff().encode())
+    assert tree_of(mixed) == tree_of(expected)
+
+
+async def test_deleting_large_files_stores_no_copy_of_them(shop: Path) -> None:
+    write(shop, {"model.bin": os.urandom(9 * 1024**2), "words": "word\n" * 500_000})
+    folder = await edited(
+        shop, lambda root: [(root / it).unlink() for it in ("model.bin", "words")]
+    )
+    assert folder.diff().count("\n-word") == 500_000
+    assert folder.apply_to(shop) == ["model.bin", "words"]
+
+
+@pytest.mark.parametrize(
+    "mine", ["price.txt", "blank", "gone/a", "tree/inner/mine", "tree/__pycache__/a.pyc"]
+)
+async def test_conflict_writes_nothing(mixed: Path, mine: str) -> None:
+    folder = await edited(mixed, change_everything)
+    before = tree_of(write(mixed, {mine: "mine"}))
+    with pytest.raises(FolderConflict, match="Nothing was written") as raised:
+        folder.apply_to(mixed)
+    assert raised.value.paths == [mine if mine[:4] != "tree" else "tree"]
+    assert tree_of(mixed) == before
+
+
+async def test_other_edits_and_ignored_files_survive(mixed: Path) -> None:
+    folder = await edited(mixed, lambda root: shutil.rmtree(root / "gone"))
+    write(mixed, {"price.txt": "mine", "gone/.env": "KEY=1"})
+    assert folder.apply_to(mixed) == ["gone/a"]
+    assert [(mixed / it).read_text() for it in ("price.txt", "gone/.env")] == ["mine", "KEY=1"]
+
+
+async def test_directory_that_has_become_a_link_is_a_conflict(mixed: Path, tmp_path: Path) -> None:
+    folder = await edited(mixed, lambda root: write(root, {"gone/new": "x"}))
+    (mixed / "gone").rename(outside := tmp_path / "outside")
+    (mixed / "gone").symlink_to(outside)
+    with pytest.raises(FolderConflict):
+        folder.apply_to(mixed)
+    assert os.listdir(outside) == ["a"]
+
+
+def fill_disk_at(patch: pytest.MonkeyPatch, number: int) -> None:
+    """Make one of the operations that need space fail."""
+    counter = itertools.count()
+
+    def failing(function: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
+            if next(counter) == number:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return function(*arguments, **options)
+
+        return call
+
+    for name in ("write", "fsync", "mkdir", "symlink", "link", "replace"):
+        patch.setattr(os, name, failing(getattr(os, name)))
+
+
+async def test_full_disk_at_any_point_changes_nothing(mixed: Path) -> None:
+    folder = await edited(mixed, change_everything)
+    before = tree_of(mixed)
+    errors = []
+    for number in itertools.count():
+        with pytest.MonkeyPatch.context() as patch:
+            fill_disk_at(patch, number)
+            try:
+                folder.apply_to(mixed)
+                break
+            except OSError as error:
+                errors.append(error)
+        assert tree_of(mixed) == before
+    assert len(errors) > 30
+    assert all(it.errno == errno.ENOSPC and "Nothing was changed" in str(it) for it in errors)
+    assert (mixed / "price.txt").read_text() == "110"
+
+
+def test_write_to_needs_an_empty_directory_and_leaves_it_so(mixed: Path, tmp_path: Path) -> None:
+    folder = Folder(mixed)
+    with pytest.raises(InvalidConfig, match="must be empty"):
+        folder.write_to(mixed)
+    with pytest.MonkeyPatch.context() as patch:
+        fill_disk_at(patch, 5)
+        with pytest.raises(OSError, match="No space"):
+            folder.write_to(tmp_path / "new")
+    assert os.listdir(tmp_path / "new") == []
+
+
+async def test_diff_has_three_lines_of_context(shop: Path) -> None:
+    write(shop, {"log.txt": "1\n2\n3\n4\n5\n"})
+    folder = await edited(shop, lambda root: append(root / "log.txt", "6"))
+    assert folder.diff() == (
+        "diff --git a/log.txt b/log.txt\n--- a/log.txt\n+++ b/log.txt\n@@ -3,3 +3,4 @@\n"
+        " 3\n 4\n 5\n+6\n\\ No newline at end of file\n"
+    )
