@@ -105,7 +105,7 @@ async def test_guard_finds_the_call_of_an_earlier_execution(shop: Path) -> None:
     def publish(path: str) -> None:
         append(path, "published")
 
-    @guard.rule(publish)
+    @guard.before(publish)
     def was_read(path: str, trace: GuardTrace) -> bool:
         [read] = trace.calls("read", path=path)
         return read.arguments["path"] == path
