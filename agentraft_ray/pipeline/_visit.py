@@ -8,10 +8,16 @@ import msgspec
 
 from agentraft_ray.pipeline._task import Task
 
-__all__ = ["STATE", "NodeTask", "Visit", "attach_node_task", "find_node_task"]
+__all__ = ["FOLDER", "STATE", "NodeTask", "Visit", "attach_node_task", "find_node_task"]
 
 STATE = "state"
 """The input of a node's task that holds the node's own input."""
+
+FOLDER = "__folder__"
+"""Under `edits`, the input with the files that a node starts with.
+
+If the node changes them, its update has a field of this name with the new `Folder`.
+"""
 
 
 class Visit(msgspec.Struct, frozen=True, array_like=True):

@@ -51,8 +51,9 @@ async def test_retry_starts_without_the_rejected_edits(shop: Path, temporary: Pa
 async def test_failed_run_leaves_no_damage(shop: Path) -> None:
     before = tree_of(shop)
     delete = edits(lambda ctx: (ctx.workdir / "price.txt").unlink())
-    result = await run([Step("clean", delete, verifier=lambda output: False)], job(shop))
-    print(result.error)
+    result = await run(
+        [Step("clean", delete, verifier=lambda output: False, max_retries=0)], job(shop)
+    )
     assert (result.status, tree_of(shop)) == ("failed", before)
 
 

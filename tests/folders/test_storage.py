@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Folder, Limits, Pipeline, Step, StepContext, Task, edits, wrap
+from agentraft_ray import Folder, Pipeline, Step, StepContext, Task, edits, wrap
 from agentraft_ray.errors import RunIdConflict
 from agentraft_ray.evaluation import evaluate
 from tests.folders.trees import append, copies, job, output_of, run, write
@@ -161,31 +161,27 @@ def test_batch_runs_exports_and_notices_a_changed_folder(
     assert copies(temporary) == []
 
 
-@pytest.mark.parametrize("mode", ["full", "detect"])
-async def test_evaluation_injects_faults_into_tools_and_checks_the_files(
-    shop: Path, mode: Any
-) -> None:
-    def look_up(item: str) -> int:
-        return 110
+async def test_evaluation_keeps_the_files_of_calls_whose_results_it_changes(shop: Path) -> None:
+    def update(path: Path) -> str:
+        append(path, "x")
+        return "The price is 110."
 
     def agent(ctx: StepContext) -> None:
-        ctx.call(append, ctx.workdir / "log.txt", "x")
-        write(ctx.workdir, {"new.txt": str(ctx.call(look_up, "lamp", name="look_up"))})
+        write(ctx.workdir, {"new.txt": ctx.call(update, ctx.workdir / "log.txt", name="update")})
 
-    def check(output: Folder) -> bool:
+    def is_right(output: Folder) -> bool:
         found = [output.read(name) for name in ("price.txt", "log.txt", "new.txt")]
-        return found == [b"100", b"x", b"110"]
+        seen.add(found[1])
+        return found == [b"100", b"x", b"The price is 110."]
 
-    steps = [Step("fix", edits(agent), verifier=check), NOTE]
+    seen: set[bytes] = set()
     report = await evaluate(
-        Pipeline(steps),
+        Step("fix", edits(agent), verifier=is_right),
         [job(shop)],
-        read_only=["append", "look_up"],
-        mode=mode,
-        scorer=lambda output: output.read("price.txt") + output.read("new.txt") == b"100110",
+        faults=["empty_result", "killed_worker"],
+        read_only=["update"],
+        scorer=is_right,
         store="memory",
-        limits=Limits(),
     )
-    print(report)
-    outcomes = {it.outcome for it in report.trials}
-    assert not outcomes, outcomes
+    outcomes = [trial.verified.outcome for trial in report.evaluation.trials]
+    assert (len(outcomes), "silent" in outcomes, seen) == (2, False, {b"x"})

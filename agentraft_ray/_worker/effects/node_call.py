@@ -14,10 +14,12 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from agentraft_ray._folders.scanning import Snapshot
 from agentraft_ray._protocol.messages import CallEvent, CheckBlame
 from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded, TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.identity import child_record_id
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._worker.child_runs import ChildMode, ChildRequest, Revision
 from agentraft_ray._worker.effects.child_call import ChildCall
 from agentraft_ray._worker.journal.call import CallOutcome
@@ -29,7 +31,9 @@ from agentraft_ray.checkpoint._log.node_inputs import (
     pack_inputs,
 )
 from agentraft_ray.checkpoint._log.reopening import reopen
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._visit import FOLDER
 
 __all__ = ["InputsWriter", "NodeCall", "NodeInputs", "NodeResult", "NodeSpec"]
 
@@ -52,15 +56,18 @@ class NodeSpec(NamedTuple):
         pipeline: The node's pipeline, which has one step.
         name: The name of the visit; see `agentraft_ray._protocol.nodes`.
         takes_hint: Whether the node runs again after a rejection of the whole step.
-        encode: Returns the inputs. A replay does not call it.
+        encode: Returns the inputs. A replay does not call it. Under `edits`, it receives the
+            folders before and after the node's draft.
         find_blamed: Returns the earlier visit that a blame names, or None.
+        before_draft: The working copy before the node has run in the graph's step, if it has.
     """
 
     pipeline: Pipeline
     name: str
     takes_hint: bool
-    encode: Callable[[], NodeInputs]
+    encode: Callable[[tuple[Folder, Folder] | None], NodeInputs]
     find_blamed: Callable[[str], str | None]
+    before_draft: Snapshot | None = None
 
 
 class NodeResult(NamedTuple):
@@ -118,6 +125,11 @@ class NodeCall(ChildCall):
         self._node = node
         self._writer = writer
 
+    @property
+    def uses_files(self) -> bool:
+        """Whether the graph has a working copy, which receives the node's committed edits."""
+        return self.execution.files is not None
+
     async def result(self) -> NodeResult:
         """Return the node's output, or raise CallFailed. A blame has the cause OutputRejected."""
         self.covers_effect = False
@@ -130,7 +142,13 @@ class NodeCall(ChildCall):
     async def produce(self) -> CallOutcome:
         """Encode the node's inputs, and run or reuse its child run."""
         ctx = self.ctx
-        inputs = self._node.encode()
+        folders = None
+        if (files := self.execution.files) is not None and (now := self._files_before) is not None:
+            before = self._node.before_draft or now
+            folders = await self.bridge.on_host(
+                files.as_folders(before, now, self._node.pipeline.name)
+            )
+        inputs = self._node.encode(folders)
         task = TaskRecord(
             ctx.task.goal,
             inputs.inputs,
@@ -190,10 +208,27 @@ class NodeCall(ChildCall):
 
     async def _note_result(self, result: RunResult) -> None:
         await super()._note_result(result)
+        if result.success:
+            await self._take_files(result)
         if self.details is not None and (info := self.details.child) is not None:
             totals = result.totals
             info = replace(info, attempts=totals.attempts, rejections=totals.rejections)
             self.details = replace(self.details, child=info)
+
+    async def _take_files(self, result: RunResult) -> None:
+        """Move the committed edits from the node's update to the graph's working copy."""
+        files = self.execution.files
+        if files is None or (now := self._files_before) is None:
+            return
+        folder = result.output.pop(FOLDER, None) if isinstance(result.output, dict) else None
+        if not isinstance(folder, Folder | None):
+            problem = (
+                f"The field {FOLDER!r} in the update of node {self._node.name!r} must be a Folder, "
+                f"got {type(folder).__name__}. To change files, reject the update with a note."
+            )
+            await self.execution.abort_with(NonRetryableError(problem))
+        await files.take_over(folder, self._node.before_draft or now, now)
+        self._files = await files.describe(self.scope, now, b"")
 
     async def _deliver(self, event: CallEvent) -> None:
         """Record the outcome without pinning parallel calls, which only an effect requires."""

@@ -203,7 +203,7 @@ async def _with_recorded_ids(invocation: _Invocation, state: Any) -> Any:
     with_ids(state, invocation.channels, collect)
     if not ids:
         return state
-    spec = CallSpec(name="message ids", fn=first_ids)
+    spec = CallSpec(name="message ids", fn=first_ids, uses_files=False)
     recorded = iter(await invoke(invocation.run.journal, invocation.scope.child(b"ids"), spec))
     return with_ids(state, invocation.channels, lambda message: next(recorded, message.id))
 
@@ -319,10 +319,11 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             if visits and place is not None and (checked := visits.find_node(place)):
                 draft = None
                 if checked.acts or visits.has_started_here(scope):
+                    files = await visits.snapshot_files()
                     try:
-                        draft = Draft(await run_here())
+                        draft = Draft(await run_here(), files)
                     except ParentCommand as raised:  # It must not bypass the check.
-                        draft = Draft(with_message_ids(as_returned(raised, config)))
+                        draft = Draft(with_message_ids(as_returned(raised, config)), files)
                 visit = invocation.scope.child(b"visit", *identity)
                 output = with_message_ids(await visits.verify(place, visit, state, config, draft))
                 scope.is_generated |= visit.is_generated

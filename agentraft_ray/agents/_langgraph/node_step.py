@@ -23,10 +23,13 @@ from langgraph.types import Overwrite
 
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray._values.folders.relocation import relocate_encoded
+from agentraft_ray._values.folders.value import is_unchanged
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
+from agentraft_ray.agents._edits import Editor
 from agentraft_ray.agents._langgraph.graphs import (
     UnrecordedNode,
     check_unchanged,
@@ -40,7 +43,7 @@ from agentraft_ray.agents._langgraph.visits import NodeArguments
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.pipeline._visit import STATE, NodeTask, find_node_task
+from agentraft_ray.pipeline._visit import FOLDER, STATE, NodeTask, find_node_task
 
 __all__ = ["Configure", "build_node_function"]
 
@@ -89,7 +92,10 @@ def build_node_function(
     declared = OutputType.of_annotation(returns)
 
     async def call_node(run: GraphRun, task: NodeTask, arguments: NodeArguments) -> Any:
-        state = run.codec.decode(task.inputs)[STATE]
+        inputs = task.inputs
+        if (files := run.journal.execution.files) is not None:
+            inputs = relocate_encoded(inputs, files.workdir, keeps_signed=True)
+        state = run.codec.decode(inputs)[STATE]
         metadata = run.codec.decode(arguments.metadata)
         config, context = await configure(run, _as_graph_context(run, arguments))
         # The input of a subgraph, and the argument of a `Send`, are not the state.
@@ -103,6 +109,17 @@ def build_node_function(
         check_unchanged(run, key, containers, result)
         return stored
 
+    async def edit_files(run: GraphRun, task: NodeTask, arguments: NodeArguments) -> Any:
+        """Call the node on a copy of the graph's files, and add its edits to its update."""
+        update = {}
+
+        async def work() -> None:
+            update.update(await call_node(run, task, arguments))
+
+        editor: Editor = vars(function)["editor"]
+        folder = await editor.run(run.ctx, lambda: run.ctx.task.inputs[FOLDER], work)
+        return update if is_unchanged(folder) else {**update, FOLDER: folder}
+
     async def run_node(run: GraphRun) -> Any:
         ctx = run.ctx
         task = find_node_task(ctx.task)
@@ -115,7 +132,8 @@ def build_node_function(
         arguments = msgspec.msgpack.decode(task.visit.call, type=NodeArguments)
         has_feedback = takes_hint and (ctx.attempt or ctx.hint or ctx.voters or ctx.sample)
         if arguments.draft is None or has_feedback:
-            return await call_node(run, task, arguments)
+            call = edit_files if FOLDER in ctx.task.inputs else call_node
+            return await call(run, task, arguments)
         return _copy_as_stored(run, key, declared, run.codec.decode(arguments.draft))
 
     code = getattr(inner, "func", None) or getattr(inner, "afunc", None)
@@ -151,7 +169,7 @@ def _build_update_type(outermost: _Graph) -> Any:
 def _as_graph_context(run: GraphRun, arguments: NodeArguments) -> StepContext:
     """Return the context that ``context=`` and ``configurable=`` receive in the graph's step."""
     task = run.ctx.task
-    inputs = {name: value for name, value in task.inputs.items() if name != STATE}
+    inputs = {name: value for name, value in task.inputs.items() if name not in (STATE, FOLDER)}
     return dataclasses.replace(
         run.ctx,
         task=dataclasses.replace(task, inputs=inputs),

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict
 from collections.abc import Mapping
-from functools import cached_property
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 from langchain_core.runnables import RunnableConfig
 
+from agentraft_ray._folders.scanning import Snapshot
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.nodes import find_latest_visit, node_name
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._util.workdirs import NEUTRAL
+from agentraft_ray._values.folders.relocation import relocate_encoded
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._worker.effects.node_call import NodeInputs, NodeResult, NodeSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._agent_run import AgentRun
@@ -22,7 +26,7 @@ from agentraft_ray.agents._recorded.calls import fail, label
 from agentraft_ray.agents._recorded.hints import describe_effects
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable, OutputRejected
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.pipeline._visit import STATE, Visit
+from agentraft_ray.pipeline._visit import FOLDER, STATE, Visit
 
 __all__ = ["CheckedNode", "Draft", "NodeArguments", "Place", "Visits"]
 
@@ -47,9 +51,10 @@ class CheckedNode(NamedTuple):
 
 
 class Draft(NamedTuple):
-    """The result of a node that has run in the graph's step."""
+    """The result of a node that has run in the graph's step, and the files before that."""
 
     result: Any
+    files_before: Snapshot | None
 
 
 class NodeArguments(msgspec.Struct, frozen=True, array_like=True):
@@ -151,14 +156,19 @@ class Visits:
         """Return True if a release that did not list a node has recorded calls of this visit."""
         return scope.path in self._recorded_scopes
 
-    @cached_property
+    @functools.cached_property
     def _recorded_scopes(self) -> set[bytes]:
         paths = {entry.path for entry in self._run.journal.replay.entries}
         return paths | {outer for path in paths for outer in enclosing_paths(path)}
 
-    @cached_property
+    @functools.cached_property
     def _outputs(self) -> bytes:
         return self._run.codec.encode(dict(self._run.ctx.outputs) if self._needs_outputs else {})
+
+    async def snapshot_files(self) -> Snapshot | None:
+        """Return the state of the graph's working copy, or None if it has none."""
+        files = self._run.journal.execution.files
+        return files and await self._run.journal.host.run(files.snapshot())
 
     async def verify(
         self, place: Place, scope: Scope, state: Any, config: RunnableConfig, draft: Draft | None
@@ -176,7 +186,8 @@ class Visits:
             node.pipeline,
             label(place.name),
             takes_hint=not node.acts,
-            encode=lambda: self._encode(place, state, config, drafted, notice),
+            encode=functools.partial(self._encode, place, state, config, drafted, notice),
+            before_draft=draft and draft.files_before,
             find_blamed=lambda name: find_latest_visit(name, self._list_earlier(place)),
         )
         try:
@@ -188,16 +199,30 @@ class Visits:
             await journal.host.run(journal.history.show_earlier())
         self._verified.append(place)
         if result.has_run_again or (drafted is not None and result.output != drafted):
-            self._repaired[place] = digest(self._run.codec.encode(result.output))
+            self._repaired[place] = digest(
+                relocate_encoded(self._run.codec.encode(result.output), NEUTRAL)
+            )
         return as_node_result(result.output)
 
     def _encode(
-        self, place: Place, state: Any, config: RunnableConfig, drafted: Any, notice: str
+        self,
+        place: Place,
+        state: Any,
+        config: RunnableConfig,
+        drafted: Any,
+        notice: str,
+        folders: tuple[Folder, Folder] | None,
     ) -> NodeInputs:
         run = self._run
         codec = run.codec
+        given = {**run.ctx.task.inputs, STATE: state}
+        if folders is not None:
+            before, after = folders
+            given[FOLDER] = before
+            drafted = drafted if after is before else {**drafted, FOLDER: after}
         try:
-            inputs = codec.encode({**run.ctx.task.inputs, STATE: state})
+            # The child run has a working copy of its own, and outlives this one.
+            inputs = relocate_encoded(codec.encode(given), NEUTRAL, keeps_signed=True)
             draft = None if drafted is None else codec.encode(drafted)
             outputs = self._outputs
         except OutputNotEncodable as error:
@@ -215,7 +240,9 @@ class Visits:
         metadata = codec.encode({name: config["metadata"][name] for name in _METADATA})
         arguments = NodeArguments(run.ctx.step_name, metadata, outputs, draft)
         visit = Visit(self.generated.texts, notice, msgspec.msgpack.encode(arguments))
-        identity = digest_of_parts(inputs, outputs, draft or b"")
+        identity = digest_of_parts(
+            *(relocate_encoded(it, NEUTRAL) for it in (inputs, outputs, draft or b""))
+        )
         return NodeInputs(inputs, msgspec.msgpack.encode(visit), identity)
 
     async def _has_shown(self, run_id: str, notice: str) -> bool:
