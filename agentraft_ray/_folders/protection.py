@@ -40,8 +40,7 @@ def find_protected_changes(
     old, new = entries_of(before), entries_of(after)
     candidates = sorted({*before.changed, *after.changed})
     changed = [path for path in candidates if old.get(path) != new.get(path)]
-    protecting = [pattern for pattern in patterns if not pattern.startswith("!")]
-    allowing = [pattern[1:] for pattern in patterns if pattern.startswith("!")]
+    protecting, allowing = _split(patterns)
     named = _named_files(command, old, str(original_path(after)))
     uses_make = any("make" in os.path.basename(word).split() for word in command)
     runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make else ())]
@@ -56,6 +55,18 @@ def find_protected_changes(
     return sorted(found.difference(matching_paths(allowing, found)))
 
 
+def find_deleted_tests(folder: Folder, patterns: Sequence[str]) -> list[str]:
+    """Return the captured files that `patterns` protect, and that a step has deleted or emptied."""
+    entries = entries_of(folder)
+    deleted = [
+        path
+        for path in folder.changed
+        if _has_content(entries.base.get(path)) and not _has_content(entries.get(path))
+    ]
+    protecting, allowing = _split(patterns)
+    return sorted({*matching_paths(protecting, deleted)} - {*matching_paths(allowing, deleted)})
+
+
 def find_replaced_dependencies(folder: Folder) -> list[str]:
     """Return the installed packages in whose place the steps have put files of their own."""
     paths, changed = folder.paths(), set(folder.changed)
@@ -65,6 +76,16 @@ def find_replaced_dependencies(folder: Folder) -> list[str]:
         if inside and inside <= changed:
             found.append(dependency)
     return found
+
+
+def _split(patterns: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the patterns that protect a path, and those that allow one."""
+    protecting = [pattern for pattern in patterns if not pattern.startswith("!")]
+    return protecting, [pattern[1:] for pattern in patterns if pattern.startswith("!")]
+
+
+def _has_content(entry: Entry | None) -> bool:
+    return entry is not None and bool(entry.data.strip())
 
 
 def _is_link(entry: Entry | None) -> bool:

@@ -5,18 +5,23 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack
+from contextvars import copy_context
+from dataclasses import dataclass
 from typing import Any
 
 from agentraft_ray._folders.access import Access, Words
 from agentraft_ray._folders.commands import checked_setup, find_problems, prepare
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray._util.blocking import is_async, runtime_threads
+from agentraft_ray._values.content import folders_in
 from agentraft_ray._values.folders.value import Folder, changes_size, contains_edits, with_changes
 from agentraft_ray._worker.journal.files import FileJournal, describe_large_changes
 from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.errors import InvalidFile, NonRetryableError, OutputRejected
-from agentraft_ray.pipeline import StepContext
+from agentraft_ray.errors import InvalidConfig, InvalidFile, NonRetryableError, OutputRejected
+from agentraft_ray.pipeline import Pipeline, Step, StepContext
 
 
 def edits(
@@ -44,59 +49,25 @@ def edits(
         network: Whether `setup` can use the network.
         sandbox: Whether `setup` runs in the sandbox of `run_command`.
     """
+    if isinstance(fn, Step) or not callable(fn):
+        raise InvalidConfig(
+            f"fn must be a step function, got {type(fn).__name__}. Write "
+            "Step(name, edits(function))."
+        )
     access = Access.checked(env=env, read=read, write=write, network=network, sandbox=sandbox)
     setup_words = checked_setup(setup, access)
+    editor = Editor(setup_words, access)
 
-    def begin(ctx: StepContext, start: Folder) -> WorkingCopy:
-        execution = journal_of(ctx).execution
-        with execution.clock_stopped():
-            copy = WorkingCopy(start, lambda: execution.is_closed)
-        try:
-            prepare(copy, setup_words, access)
-        except BaseException:
-            copy.close()
-            raise
-        execution.files = FileJournal(execution, copy)
-        return copy
-
-    def finish(ctx: StepContext, start: Folder, copy: WorkingCopy) -> Folder:
-        try:
-            changes = copy.finish()
-        except InvalidFile as error:  # The agent can repair this, so it is not final.
-            raise OutputRejected(str(error)) from None
-        output = with_changes(start, changes, ctx.step_name)
-        max_bytes = journal_of(ctx).execution.limits.max_payload_bytes
-        if (size_bytes := changes_size(output)) > max_bytes:
-            raise OutputRejected(describe_large_changes(changes, size_bytes, max_bytes))
-        return output
-
-    def sync_step(ctx: StepContext) -> Folder:
-        copy = begin(ctx, start := _find_source(ctx, source))
-        try:
-            if inspect.isawaitable(fn(ctx)):
-                raise NonRetryableError(
-                    "edits() needs an `async def` function, got a wrapper of one."
-                )
-            return finish(ctx, start, copy)
-        finally:
-            copy.close()
+    def sync_step(ctx: StepContext) -> Folder | Awaitable[Folder]:
+        with ExitStack() as stack:
+            copy = stack.enter_context(editor.open(ctx, _find_source(ctx, source)))
+            if not inspect.isawaitable(pending := fn(ctx)):
+                return _finish(ctx, copy)
+            stack.pop_all()
+        return _await_and_finish(ctx, copy, lambda: pending)
 
     async def async_step(ctx: StepContext) -> Folder:
-        start = await runtime_threads.run(_find_source, ctx, source)
-        opening = asyncio.ensure_future(runtime_threads.run(begin, ctx, start))
-
-        def close(_: object) -> None:
-            if not opening.cancelled() and opening.exception() is None:
-                runtime_threads.submit(opening.result().close)
-
-        try:
-            copy = await asyncio.shield(opening)
-            await fn(ctx)
-            output: Folder = await runtime_threads.run(finish, ctx, start, copy)
-            await runtime_threads.run(copy.close)
-            return output
-        finally:
-            opening.add_done_callback(close)
+        return await editor.run(ctx, lambda: _find_source(ctx, source), lambda: fn(ctx))
 
     step = async_step if is_async(fn) else sync_step
     # With `__wrapped__`, the output type would be that of `fn`.
@@ -104,19 +75,101 @@ def edits(
     vars(step)["undeclared_tools"] = getattr(fn, "undeclared_tools", frozenset())
     if setup:  # See `CommandRequirements`.
         vars(step)["_find_command_problems"] = functools.partial(find_problems, setup_words, access)
+    if nodes := getattr(fn, "checked_nodes", None):
+        vars(step)["checked_nodes"] = nodes
+        _share_with_nodes(editor, nodes.values())
     step.__annotations__["return"] = Folder
     step.__module__ = getattr(fn, "__module__", step.__module__)
     return step
 
 
+@dataclass(frozen=True)
+class Editor:
+    """The way in which a step, and each of its checked nodes, prepares its working copy."""
+
+    setup: tuple[str, ...]
+    access: Access
+
+    def open(self, ctx: StepContext, folder: Folder) -> WorkingCopy:
+        """Return a new copy of a folder, which is now `ctx.workdir`. This blocks."""
+        execution = journal_of(ctx).execution
+        if execution.files is not None:
+            raise NonRetryableError("A step must use edits() only once. Remove the inner one.")
+        with ExitStack() as on_error:
+            with execution.clock_stopped():
+                copy = on_error.enter_context(WorkingCopy(folder, lambda: execution.is_closed))
+            prepare(copy, self.setup, self.access)
+            on_error.pop_all()
+        execution.files = FileJournal(execution, copy)
+        return copy
+
+    async def run(
+        self, ctx: StepContext, find: Callable[[], Folder], work: Callable[[], Awaitable[object]]
+    ) -> Folder:
+        """Run `work` on a copy of the folder that `find` returns, and return the new folder."""
+        opening = runtime_threads.submit(copy_context().run, lambda: self.open(ctx, find()))
+        try:
+            copy = await asyncio.wrap_future(opening)
+        except asyncio.CancelledError:  # The thread continues.
+            opening.add_done_callback(_close_unused)
+            raise
+        return await _await_and_finish(ctx, copy, work)
+
+
+def _share_with_nodes(editor: Editor, nodes: Iterable[Pipeline]) -> None:
+    """Let checked nodes prepare their copies like their graph. Each runs in its own child run."""
+    for node in nodes:
+        if vars(node.block[0].fn).setdefault("editor", editor) != editor:
+            raise InvalidConfig(
+                "A graph with checks= must have the same setup in each edits(). Call langgraph() "
+                "once for each step."
+            )
+
+
+async def _await_and_finish(
+    ctx: StepContext, copy: WorkingCopy, work: Callable[[], Awaitable[object]]
+) -> Folder:
+    try:
+        await work()
+        output = await runtime_threads.run(_finish, ctx, copy)
+    except BaseException:
+        runtime_threads.submit(copy.close)  # A cancelled step must not wait for the disk.
+        raise
+    await runtime_threads.run(copy.close)
+    return output
+
+
+def _finish(ctx: StepContext, copy: WorkingCopy) -> Folder:
+    try:
+        changes = copy.finish()
+    except InvalidFile as error:  # The agent can repair this, so it is not final.
+        raise OutputRejected(str(error)) from None
+    output = with_changes(copy.folder, changes, ctx.step_name)
+    max_bytes = journal_of(ctx).execution.limits.max_payload_bytes
+    if (size_bytes := changes_size(output)) > max_bytes:
+        raise OutputRejected(describe_large_changes(changes, size_bytes, max_bytes))
+    return output
+
+
+def _close_unused(opening: Future[WorkingCopy]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        runtime_threads.submit(opening.result().close)
+
+
 def _find_source(ctx: StepContext, source: str) -> Folder:
+    """Return the folder that a step starts from. This may block."""
     values = {**ctx.task.inputs, **ctx.outputs}
-    folders = {name: it for name, it in values.items() if isinstance(it, Folder)}
-    for name, it in folders.items():
-        is_latest = all(contains_edits(it, other) for other in folders.values())
-        if name == source or (is_latest and not source):
-            return it
+    found = {name: it for name, value in values.items() if (it := folders_in(value))}
+    if not found:
+        raise NonRetryableError(
+            f"step {ctx.step_name!r} needs a Folder among its inputs or earlier outputs, got none. "
+            'Write Task(goal, {"repo": Folder("path/to/it")}).'
+        )
+    candidates = found.get(source, []) if source else [it for each in found.values() for it in each]
+    for folder in reversed(candidates):
+        if all(contains_edits(folder, other) for other in candidates):
+            return folder
     raise NonRetryableError(
-        f"step {ctx.step_name!r} needs one Folder that contains all earlier edits, got "
-        f"{list(folders)}. Name it with edits(fn, source=...)."
+        f"step {ctx.step_name!r} needs one Folder that contains all earlier edits, got folders in "
+        f"{list(found)}. Name one with edits(fn, source=...)."
     )

@@ -29,7 +29,6 @@ from tests.docs.pages import (
 )
 from tests.sandbox import needs_sandbox
 
-
 CODING = DOCS / "how-to" / "coding.md"
 
 

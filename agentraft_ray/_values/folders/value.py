@@ -309,6 +309,24 @@ def with_changes(folder: Folder, changes: Changes, step: str) -> Folder:
     return result
 
 
+def as_captured(folder: Folder) -> Folder:
+    """Return a folder without the changes of any step."""
+    result = copy.copy(folder)
+    result._digest = folder._base_digest
+    result._packed = b""
+    result._unpacked = None
+    result._touched = result._steps = ()
+    return result
+
+
+def latest_changes(folder: Folder, base: Mapping[str, Entry]) -> Changes:
+    """Return the changes of the latest step. `base` has the folder's captured entries."""
+    changes = folder._changes
+    return {
+        path: changes[path].new if path in changes else base.get(path) for path in folder._touched
+    }
+
+
 def changes_size(folder: Folder) -> int:
     """Return the bytes that the changes of a folder take in a log."""
     return len(folder._packed)

@@ -163,6 +163,16 @@ async def test_protect_covers_the_blamed_step(repo: Path, later) -> None:
     assert result.output.read("check.py").decode() == CHECK
 
 
+@pytest.mark.parametrize("text", [None, "\n"])
+async def test_an_earlier_step_is_blamed_for_deleting_a_test(repo: Path, text: str | None) -> None:
+    fix = edits(
+        lambda ctx: write(ctx.workdir, {"calc.py": FIXED} if ctx.hint else {"check.py": text})
+    )
+    check = CommandVerifier(["true"], protect=["check.py"], sandbox=False)
+    result = await run(repo, Step("fix", fix), Step("note", writes({"new": ""}), verifier=check))
+    assert result.output.changed == ["calc.py", "new"]
+
+
 async def test_protect_covers_all_steps_of_a_child(repo: Path) -> None:
     child = agentraft_ray.Pipeline(
         [Step("cheat", writes({"check.py": ""})), Step("note", writes({"notes.txt": "x"}))]
