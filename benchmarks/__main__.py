@@ -151,6 +151,11 @@ _PERFORMANCE = Suite(
             "What does it cost to prepare photos and PDFs?",
             ("anthropic", "files", "openai"),
         ),
+        "folders": Entry(
+            "performance.folders.command:main",
+            "What do an attempt and a tool call cost in a step that edits a repository?",
+            ("folders",),
+        ),
         "long-agent": Entry(
             "performance.long_agent.command:main",
             "Does the cost of a turn stay constant as an agent runs longer?",

@@ -117,7 +117,7 @@ async def test_crash_at_every_call(shop: Path) -> None:
     assert (await check_replay(coordinator, job(shop))).result.output.read("log.txt") == b"aBc"
 
 
-async def test_approval_and_fork_repeat_no_node_and_store_one_base(shop: Path) -> None:
+async def test_approval_repeats_no_node_and_visits_share_one_base(shop: Path) -> None:
     graph = Graph("a", "b", "c")
     step = graph.step({"a": None, "b": Node(needs_approval=True), "c": None})
     async with wrap(step, store="memory") as coordinator:
@@ -128,8 +128,13 @@ async def test_approval_and_fork_repeat_no_node_and_store_one_base(shop: Path) -
         assert (await coordinator.resume("job")).output.read("log.txt") == b"abc"
         assert graph.calls == list("abc")
         assert await stored_bytes(coordinator) < 1.2 * len(NOISE)
+
+
+async def test_fork_runs_the_nodes_on_a_new_copy(shop: Path) -> None:
+    async with wrap(Graph("a", "b").step({"b": None}), store="memory") as coordinator:
+        await coordinator.run(job(shop))
         fork = await coordinator.resume(await coordinator.fork("job", "code"))
-    assert fork.output.read("log.txt") == b"abc"
+    assert (fork.output.read("log.txt"), fork.output.read("price.txt")) == (b"ab", b"100")
 
 
 async def test_failed_node_leaves_no_edit(shop: Path) -> None:

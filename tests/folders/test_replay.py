@@ -107,7 +107,7 @@ async def test_guard_finds_the_call_of_an_earlier_execution(shop: Path) -> None:
 
     @guard.before(publish)
     def was_read(path: str, trace: GuardTrace) -> bool:
-        [read] = trace.find("read", path=path)
+        read = trace.latest("read", path=path)
         return read.arguments["path"] == path
 
     def agent(ctx: StepContext) -> None:

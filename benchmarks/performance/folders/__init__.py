@@ -1,0 +1,1 @@
+"""The cost of steps that edit a folder."""
