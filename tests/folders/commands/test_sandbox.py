@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Step, edits, run_command
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CommandVerifier
 from tests.folders.commands.projects import (
     FIXED,
@@ -266,3 +267,32 @@ async def test_installed_packages_are_read_only_and_stay_out_of_the_result(repo:
     assert outputs == ["installed"]
     assert (repo / "web/node_modules/x/i.js").exists()
     assert (repo / "env3/pyvenv.cfg").exists()
+
+
+async def test_an_agents_typo_is_its_own_to_correct(repo: Path) -> None:
+    pytest.importorskip("pydantic_ai")
+    from openai import AsyncOpenAI
+    from pydantic_ai import Agent
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    from agentraft_ray.agents import pydantic_ai
+
+    def execute(words: list[str]) -> str:
+        return str(run_command(words))
+
+    calls = [Reply(tools=[("execute", {"words": [name, "new"]})]) for name in ("tuoch", "touch")]
+    replies = iter([*calls, Reply(text="Done.")])
+    async with (
+        ModelServer(lambda _: next(replies)) as server,
+        AsyncOpenAI(base_url=server.base_url("openai"), api_key="unused") as client,
+    ):
+        model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
+        result = await run(repo, Step("work", edits(pydantic_ai(Agent(model, tools=[execute])))))
+    assert result.output.changed == ["new"]
+    assert "tuoch: command not found" in str(server.requests[1].body)
+
+    missing = edits(lambda ctx: ctx.call(run_command, ["no-such-agent"]))
+    failed = await run(repo, Step("work", missing))
+    assert "must be installed" in failed.error
+    assert failed.steps[0].attempts == 1
