@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -49,6 +51,14 @@ def capture_folders(options: Sequence[str], taken: Sequence[str]) -> dict[str, F
         except InvalidFile as error:
             raise click.BadParameter(str(error), param_hint="--folder") from None
     return folders
+
+
+def suggest_folders(printer: Printer, inputs: Mapping[str, object]) -> None:
+    """Point to `--folder` after a failed run, if an input was only the name of a directory."""
+    for name, value in inputs.items():
+        if isinstance(value, str) and os.path.isdir(value):  # noqa: PTH112 - any text is valid here
+            option = shlex.quote(f"{name}={value}")
+            printer.note(f"The input {name} is text. To pass a Folder, use --folder {option}")
 
 
 def apply_result(printer: Printer, result: RunResult, directory: Path) -> int:

@@ -24,6 +24,7 @@ from agentraft_ray._cli.folders import (
     capture_folders,
     folder_option,
     print_diff,
+    suggest_folders,
 )
 from agentraft_ray._cli.options import (
     RunOptions,
@@ -44,6 +45,7 @@ from agentraft_ray._cli.options import (
 )
 from agentraft_ray._cli.output import (
     APPROVAL,
+    FAILED,
     INTERRUPTED,
     Printer,
     clean,
@@ -150,7 +152,7 @@ def run(
         )
     add_project_to_path()
     task = _task(goal, inputs, folders, run_id)
-    return _execute(
+    code = _execute(
         printer,
         deployment,
         resolve_pipeline(pipeline, verifier, settings),
@@ -160,6 +162,9 @@ def run(
         on_cluster=on_cluster,
         quiet=quiet,
     )
+    if code == FAILED and not folders:
+        suggest_folders(printer, task.inputs)
+    return code
 
 
 @click.command()

@@ -533,6 +533,7 @@ class _Reach:
             nodes = [it for it in bindings if isinstance(it.node, ast.Assign | ast.AugAssign)]
             self._note([summarize(it, with_descriptions=False).digest for it in nodes])
         for module in () if bindings else owner.stars:
+            self.libraries.add(f"{module}.{name}")
             if not is_library(module) or module.startswith("."):
                 self._follow_import(Import(module, name), owner, path[1:], is_guess=True)
 

@@ -72,6 +72,8 @@ def test_apply_waits_for_approval_and_keeps_the_users_edits(agentraft: Call, sho
 def test_bad_input_is_a_usage_error(agentraft: Call, shop: Path) -> None:
     assert "existing directory" in start(agentraft, "plain", shop / "absent", code=2).err
     assert "twice" in start(agentraft, "plain", shop, "--input", "repo=1", code=2).err
+    as_text = agentraft("run", "editing:plain", "--goal", "g", "--input", f"repo={shop}", code=1)
+    assert f"use --folder repo={shop}" in as_text.err
     (shop / "out").symlink_to("/")
     assert "'out'" in start(agentraft, "plain", shop, code=2).err
     memo = ("run", "memo", "--goal", "rollbacks", "--id", "no-folder")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 import agentraft_ray
 from agentraft_ray import Step, edits, run_command
+from agentraft_ray._folders import slots
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CommandVerifier
 from tests.folders.commands.projects import (
@@ -287,3 +289,11 @@ async def test_the_hint_names_a_failure_amid_passed_tests(repo: Path) -> None:
     assert "not ok 2 - adds" in hint
     assert hint.endswith("\n1 failed")
     assert len(hint) < 2_000
+
+
+async def test_checks_take_turns(repo: Path, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots, "check_slots", slots.Slots(1))
+    alone = ["sh", "-c", 'mkdir "$0" && sleep 0.1 && rmdir "$0"', home / "running"]
+    check = CommandVerifier(alone, sandbox=False)
+    hints = await asyncio.gather(*(hint_for(repo, check, {"new": ""}) for _ in range(4)))
+    assert hints == [None] * 4
