@@ -27,6 +27,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "files": ("PIL", "cachetools", "markdownify", "pypdfium2", "selectolax"),
     "heic": ("pillow_heif",),
     "excel": ("xlsxwriter",),
+    "folders": ("dulwich",),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
     "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),
