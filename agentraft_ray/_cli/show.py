@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from agentraft_ray._cli.folders import print_diff, read_diff
 from agentraft_ray._cli.options import applicable_options, json_option, store_options, with_client
 from agentraft_ray._cli.output import (
     Printer,
@@ -123,6 +124,11 @@ def _list_runs(
     type=click.IntRange(0),
     help="Show the transcript of this attempt, starting at 0. Requires --step.",
 )
+@click.option(
+    "--diff",
+    is_flag=True,
+    help="Print only the changes of the run's latest Folder, or that of --step, as a patch.",
+)
 @click.option("--full", is_flag=True, help="Do not shorten long values.")
 @click.option("--events", is_flag=True, help="Print the run's events so far.")
 @click.option("--follow", "-f", is_flag=True, help="Print the run's events until it ends.")
@@ -158,6 +164,7 @@ def show(run_id: str | None, printer: Printer, deployment: ClusterSettings, **op
       agentraft show memo-17 --step draft --attempt 0 --full
       agentraft show memo-17 --json | jq .waits
       agentraft show memo-17 --follow
+      agentraft show fix-7 --diff > fix.patch
     """  # noqa: D301
     if options["events"] or options["follow"]:
         only = applicable_options(options, ("events", "follow", "after"), "events")
@@ -165,6 +172,13 @@ def show(run_id: str | None, printer: Printer, deployment: ClusterSettings, **op
     elif run_id is None:
         names = ("status", "pipeline", "text", "limit", "after", "is_all")
         _list_runs(printer, deployment, **applicable_options(options, names, "a list of runs"))
+    elif options["diff"]:
+        step = applicable_options(options, ("diff", "step"), "--diff")["step"]
+        diff = with_client(deployment, lambda client: read_diff(client, run_id, step))
+        if printer.as_json:
+            printer.document({"diff": diff})
+        else:
+            print_diff(diff, is_exact=True)
     else:
         names = ("log", "outputs", "transcript", "step", "attempt", "full")
         _show_run(printer, deployment, run_id, **applicable_options(options, names, "one run"))
@@ -282,6 +296,8 @@ def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
         print_value(printer, "input", report.inputs, full=full)
     if report.output is not None:
         print_value(printer, "output", report.output.text, full=full)
+        if report.output.diff is not None:
+            printer.line(f"          agentraft show {view.run_id} --diff")
     _print_actions(printer, view)
     _print_steps(printer, view)
     for output in (*report.outputs.values(), *report.rejected):
@@ -560,7 +576,10 @@ def _print_output(printer: Printer, view: RunView, output: OutputView) -> None:
         f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} "
         f"bytes){summary}"
     )
-    echo(highlight_ranges(output.text, output.highlights))
+    if output.diff is None:
+        echo(highlight_ranges(output.text, output.highlights))
+    else:
+        print_diff(output.text, is_exact=False)
     for wait in view.waits:
         if (wait.about, wait.position) == (
             "output",

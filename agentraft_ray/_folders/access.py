@@ -57,7 +57,6 @@ class Access:
         """Return the environment of a command, apart from its home and temporary directories."""
         names = (*_INHERITED, *(CERTIFICATE_VARIABLES if self.network else ()), *self.env)
         return {
-            "NO_COLOR": "1",
             # Python would overlook a second edit of the same size within one second.
             "PYTHONDONTWRITEBYTECODE": "1",
             **{name: os.environ[name] for name in names if name in os.environ},

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
 from agentraft_ray._folders.dependencies import find_dependencies
-from agentraft_ray._values.folders.entries import DIRECTORY, LINK, Entry
+from agentraft_ray._values.folders.entries import LINK, Entry, is_file
 from agentraft_ray._values.folders.rules import matching_paths
 from agentraft_ray._values.folders.value import Folder, entries_of, original_path
 
@@ -38,24 +38,33 @@ def find_protected_changes(
     A pattern that starts with "!" allows a path, whatever protects it.
     """
     old, new = entries_of(before), entries_of(after)
-    changed = sorted(
-        path
-        for path in old.keys() | new.keys()
-        if old.get(path) != new.get(path) and (_is_file(old.get(path)) or _is_file(new.get(path)))
-    )
-    protecting = [pattern for pattern in patterns if not pattern.startswith("!")]
-    allowing = [pattern[1:] for pattern in patterns if pattern.startswith("!")]
+    candidates = sorted({*before.changed, *after.changed})
+    changed = [path for path in candidates if old.get(path) != new.get(path)]
+    protecting, allowing = _split(patterns)
     named = _named_files(command, old, str(original_path(after)))
     uses_make = any("make" in os.path.basename(word).split() for word in command)
     runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make else ())]
     found = {*matching_paths([*protecting, *runner_files], changed), *named.intersection(changed)}
-    tests = {*matching_paths(protecting, old), *named}
-    found.update(_shadowing_modules([path for path in changed if path not in old], old, tests))
+    if added := [path for path in changed if path not in old]:
+        tests = matching_paths(protecting, (path for path in old if path.endswith(".py")))
+        found.update(_shadowing_modules(added, old, {*tests, *named}))
     found.update(path for path in changed if _changes_settings(path, old.get(path), new.get(path)))
     # A pattern for a directory does not match the link that has taken the directory's place.
     links = [path for path in changed if _is_link(old.get(path)) or _is_link(new.get(path))]
     found.update(it for it in links if matching_paths([*protecting, *runner_files], [f"{it}/-"]))
     return sorted(found.difference(matching_paths(allowing, found)))
+
+
+def find_deleted_tests(folder: Folder, patterns: Sequence[str]) -> list[str]:
+    """Return the captured files that `patterns` protect, and that a step has deleted or emptied."""
+    entries = entries_of(folder)
+    deleted = [
+        path
+        for path in folder.changed
+        if _has_content(entries.base.get(path)) and not _has_content(entries.get(path))
+    ]
+    protecting, allowing = _split(patterns)
+    return sorted({*matching_paths(protecting, deleted)} - {*matching_paths(allowing, deleted)})
 
 
 def find_replaced_dependencies(folder: Folder) -> list[str]:
@@ -69,8 +78,14 @@ def find_replaced_dependencies(folder: Folder) -> list[str]:
     return found
 
 
-def _is_file(entry: Entry | None) -> bool:
-    return entry is not None and entry.mode != DIRECTORY
+def _split(patterns: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the patterns that protect a path, and those that allow one."""
+    protecting = [pattern for pattern in patterns if not pattern.startswith("!")]
+    return protecting, [pattern[1:] for pattern in patterns if pattern.startswith("!")]
+
+
+def _has_content(entry: Entry | None) -> bool:
+    return entry is not None and bool(entry.data.strip())
 
 
 def _is_link(entry: Entry | None) -> bool:
@@ -82,7 +97,7 @@ def _named_files(command: Sequence[str], entries: Mapping[str, Entry], original:
     is_interpreter = os.path.basename(command[0]).startswith(("python", "sh", "bash", "node"))
     words = command[: 2 if is_interpreter else 1]
     paths = (os.path.relpath(os.path.join(original, word), original) for word in words)
-    return {path for path in paths if _is_file(entries.get(path))}
+    return {path for path in paths if is_file(entries.get(path))}
 
 
 def _shadowing_modules(

@@ -12,8 +12,8 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from agentraft_ray._folders.access import Access, Words, checked_command
-from agentraft_ray._folders.commands import find_problems, prepare
+from agentraft_ray._folders.access import Access, Words
+from agentraft_ray._folders.commands import checked_setup, find_problems, prepare
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray._util.blocking import is_async, runtime_threads
 from agentraft_ray._values.content import folders_in
@@ -54,13 +54,8 @@ def edits(
             f"fn must be a step function, got {type(fn).__name__}. Write "
             "Step(name, edits(function))."
         )
-    setup_words = checked_command(setup, "setup") if setup else ()
     access = Access.checked(env=env, read=read, write=write, network=network, sandbox=sandbox)
-    if not setup and access != Access():
-        raise InvalidConfig(
-            "The options of edits() apply only to setup=, which is missing. Pass them to "
-            "run_command() or CommandVerifier() instead."
-        )
+    setup_words = checked_setup(setup, access)
     editor = Editor(setup_words, access)
 
     def sync_step(ctx: StepContext) -> Folder | Awaitable[Folder]:

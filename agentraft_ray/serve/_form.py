@@ -12,9 +12,11 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import Kept, decode_raw
 from agentraft_ray._values.disputes import Dispute, Draft, items_of, path_text
 from agentraft_ray._values.file import as_file
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import FieldKind, Shape, kind_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.client._diffs import FolderDiff, folder_diff
 from agentraft_ray.serve._documents import FormDocument, FormSources, display_name
 
 _MAX_COMPARED_CHARS = 2_000  # The comparison takes quadratic time.
@@ -42,6 +44,7 @@ class FormField:
         is_disputed: Whether the field needs an answer.
         options: The only valid texts, if the type lists them.
         marks: The ranges of `text` in which a choice differs from another, in code points.
+        diff: The changes of a `Folder`, which a reviewer cannot edit.
     """
 
     name: str
@@ -54,6 +57,7 @@ class FormField:
     is_disputed: bool = False
     options: tuple[str, ...] = ()
     marks: tuple[tuple[int, int], ...] = ()
+    diff: FolderDiff | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,10 @@ async def build_form(logs: RunLogs, run_id: str, draft: Draft | None, stored: by
 
     def build() -> Form:
         value = build_field(draft, stored) if draft else None
-        return Form(run_id, sources.documents(), build_context(sources), value)
+        context = build_context(sources)
+        if value is not None and value.diff is not None:  # It includes the earlier steps' changes.
+            context = tuple(field for field in context if field.diff is None)
+        return Form(run_id, sources.documents(), context, value)
 
     return await runtime_threads.run(build)
 
@@ -85,7 +92,7 @@ def build_context(sources: FormSources) -> tuple[FormField, ...]:
     return tuple(
         replace(build_field(Draft(value, ())), label=_printable(label))
         for label, value in sources.context
-        if kind_of(value) != "fixed"
+        if kind_of(value) != "fixed" or (isinstance(value, Folder) and value.changed)
     )
 
 
@@ -121,6 +128,8 @@ class _Fields:
     ) -> FormField:
         name = path_text(path)
         label = _printable(path[-1]) if path else ""
+        if isinstance(value, Folder):
+            return FormField(name, label, "fixed", diff=folder_diff(value))
         if isinstance(value, dict):
             is_instance = isinstance(raw, Kept) and raw.kind == "instance"
             title, raw = raw.content[:2] if is_instance else ("", raw)
@@ -172,6 +181,8 @@ def format_value(value: Any) -> str:
     """Return a plain value as the text of its input, and a file as its name."""
     if value is None:
         return ""
+    if isinstance(value, Folder):
+        return repr(value)
     if kind_of(value) == "fixed":
         return display_name(as_file(value))
     return str(value).lower() if isinstance(value, bool) else _printable(json_value(value))

@@ -378,13 +378,19 @@ def describe(folder: Folder) -> str:
 
 
 def _diff(folder: Folder, *, reads_base: bool) -> Iterator[str]:
-    for path, (old, new, old_digest) in folder._changes.items():
-        if not old_digest:
-            yield from diff_lines(path, old, new)
-        elif reads_base:
-            yield from diff_lines(path, folder._base.open()[path], new)
-        else:
-            yield note_line(path, f"was binary or large, and is now {describe_entry(new)}")
-            # A check must see everything that a step has written.
-            if new is not None and as_text(new.data):
-                yield from diff_lines(path, Entry(new.mode), new)
+    for path in folder._changes:
+        yield from diff_path(folder, path, reads_base=reads_base)
+
+
+def diff_path(folder: Folder, path: str, *, reads_base: bool) -> Iterator[str]:
+    """Yield the diff of one changed path."""
+    old, new, old_digest = folder._changes[path]
+    if not old_digest:
+        yield from diff_lines(path, old, new)
+    elif reads_base:
+        yield from diff_lines(path, folder._base.open()[path], new)
+    else:
+        yield note_line(path, f"was binary or large, and is now {describe_entry(new)}")
+        # A check must see everything that a step has written.
+        if new is not None and as_text(new.data):
+            yield from diff_lines(path, Entry(new.mode), new)

@@ -92,9 +92,9 @@ async def test_a_workspace_links_to_the_copy(repo: Path, sandbox: bool) -> None:
 
 @needs_sandbox
 async def test_a_step_cannot_replace_the_interpreter(repo: Path) -> None:
-    make_environment(repo / ".venv")
-    check = CommandVerifier([".venv/bin/python", "check.py"])
-    assert "['.venv']" in await hint_for(repo, check, {".venv/bin/python": "#!/bin/sh\n"})
+    make_environment(repo / "venv")
+    check = CommandVerifier(["venv/bin/python", "check.py"])
+    assert "['venv']" in await hint_for(repo, check, {"venv/bin/python": "#!/bin/sh\n"})
 
 
 @needs_sandbox
@@ -161,6 +161,16 @@ async def test_protect_covers_the_blamed_step(repo: Path, later) -> None:
     check = CommandVerifier([PYTHON, "check.py"], protect=["check.py"], blame="fix", sandbox=False)
     result = await run(repo, Step("fix", fix), Step("later", later, verifier=check))
     assert result.output.read("check.py").decode() == CHECK
+
+
+@pytest.mark.parametrize("text", [None, "\n"])
+async def test_an_earlier_step_is_blamed_for_deleting_a_test(repo: Path, text: str | None) -> None:
+    fix = edits(
+        lambda ctx: write(ctx.workdir, {"calc.py": FIXED} if ctx.hint else {"check.py": text})
+    )
+    check = CommandVerifier(["true"], protect=["check.py"], sandbox=False)
+    result = await run(repo, Step("fix", fix), Step("note", writes({"new": ""}), verifier=check))
+    assert result.output.changed == ["calc.py", "new"]
 
 
 async def test_protect_covers_all_steps_of_a_child(repo: Path) -> None:
@@ -265,3 +275,15 @@ async def test_a_folder_from_another_node_is_checked(repo: Path, home: Path) -> 
 def test_invalid_options_are_rejected(options: dict[str, object]) -> None:
     with pytest.raises(InvalidConfig, match="must"):
         CommandVerifier(**{"command": ["true"], **options})
+
+
+async def test_the_hint_names_a_failure_amid_passed_tests(repo: Path) -> None:
+    passed = "yes 'ok 1 - passes' | head -20000"
+    script = (
+        f"{passed}; echo '  not ok 2 - adds'; {passed}; printf '\\033[31m1 failed\\033[0m'; false"
+    )
+    write(repo, {"run.sh": script})
+    hint = await hint_for(repo, CommandVerifier(["sh", "run.sh"], sandbox=False), {"new": ""})
+    assert "not ok 2 - adds" in hint
+    assert hint.endswith("\n1 failed")
+    assert len(hint) < 2_000

@@ -1,0 +1,68 @@
+// Draws the changes of a folder with diff2html. See `client/_diffs.py`.
+//
+// The library receives lines instead of a patch, because its parser could take a line of a file for
+// a header, and hide it. It escapes all text, and the page's policy allows no inline script.
+
+import { count, h, loading, number, replace } from "./dom.js";
+
+const OPTIONS = { drawFileList: false, matching: "none", wrapLines: true, maxLineLengthHighlight: 500 };
+const TYPES = { "+": "insert", "-": "delete" };
+
+let library;
+
+function load(element) {
+  return new Promise((resolve, reject) => {
+    element.addEventListener("load", resolve);
+    element.addEventListener("error", () => reject(new Error("The diff could not be drawn. Reload this page.")));
+    document.head.append(element);
+  });
+}
+
+// Most pages show no diff, so the library is loaded on first use.
+function loadLibrary() {
+  library ??= Promise.all([load(h("script", { src: "/static/diff2html.min.js" })),
+    ...["diff2html.min", "diff"].map((name) => load(h("link", { rel: "stylesheet", href: `/static/${name}.css` })))]);
+  return library;
+}
+
+function blocksOf(lines) {
+  const blocks = [];
+  let oldNumber, newNumber;
+  for (const content of lines) {
+    if (content.startsWith("@@")) {
+      [oldNumber, newNumber] = /^@@ -(\d+)\S* \+(\d+)/.exec(content).slice(1).map(Number);
+      blocks.push({ header: content, oldStartLine: oldNumber, newStartLine: newNumber, lines: [] });
+    } else if (content.startsWith("\\")) {
+      blocks.at(-1).lines.at(-1).noNewline = content;
+    } else {
+      const type = TYPES[content[0]] ?? "context";
+      blocks.at(-1).lines.push({ type, content, oldNumber: type === "insert" ? undefined : oldNumber++, newNumber: type === "delete" ? undefined : newNumber++ });
+    }
+  }
+  return blocks;
+}
+
+function fileBox({ path, status, notes, lines, is_complete: isComplete }) {
+  const body = h("div");
+  if (lines.length) body.innerHTML = window.Diff2Html.html([{ oldName: "", newName: "", language: "", blocks: blocksOf(lines) }], OPTIONS);
+  body.querySelector(".d2h-file-header")?.remove();
+  body.querySelector("[id]")?.removeAttribute("id");
+  return h("details", { class: "file-diff", open: true },
+    h("summary", {}, h("bdi", {}, path), h("span", { class: `badge is-${status}` }, status)),
+    notes.map((note) => h("p", { class: "dim" }, note)), body,
+    !isComplete && h("p", { class: "is-bad" }, "Some changes of this file are not shown."));
+}
+
+export function diffBox({ step, files, total }) {
+  const box = h("div", { class: "diff" }, loading());
+  const omitted = total - files.length;
+  const group = (title, members) => members.length > 0 && [h("p", { class: "dim" }, title), members.map(fileBox)];
+  const [latest, earlier] = [true, false].map((wanted) => files.filter((file) => file.is_latest === wanted));
+  loadLibrary().then(() => replace(box,
+    (omitted > 0 || files.some((file) => !file.is_complete)) && h("p", { class: "finding is-rejected" },
+      `This diff is too large to show in full${omitted ? `, and ${number(omitted)} of its ${count(total, "file")} are missing` : ""}. To read all of it, use `, h("code", {}, "agentraft show RUN --diff"), "."),
+    !total && h("p", { class: "dim" }, "A folder without changes."),
+    group(`Changed by ${step}${earlier.length ? ", with any earlier changes of these files" : ""}`, latest),
+    group("Changed by earlier steps", earlier))).catch((error) => replace(box, h("p", { class: "is-bad", role: "alert" }, error.message)));
+  return box;
+}
