@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import os
-import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
+import zstandard
 
 from agentraft_ray._values.folders.entries import Entry
 from agentraft_ray._values.folders.rules import Rules
 
 # Small files compress better together, and reading one file expands only its chunk.
 _CHUNK_BYTES = 256 * 1024
-_LEVEL = 3
 
 
 class Place(NamedTuple):
@@ -47,7 +46,7 @@ class Archive(Mapping[str, Entry]):
     def __init__(self, stored: _Stored) -> None:
         self.digest = stored.digest
         self.rules, paths, places = msgspec.msgpack.decode(
-            zlib.decompress(stored.listing), type=tuple[Rules, list[bytes], list[Place]]
+            zstandard.decompress(stored.listing), type=tuple[Rules, list[bytes], list[Place]]
         )
         self.places = dict(zip(map(os.fsdecode, paths), places, strict=True))
         self._stored = stored
@@ -56,6 +55,7 @@ class Archive(Mapping[str, Entry]):
     @classmethod
     def create(cls, entries: Iterable[tuple[str, Entry]], rules: Rules) -> Archive:
         """Compress entries, which must be sorted by path."""
+        compress = zstandard.ZstdCompressor().compress
         digest = hashlib.sha256()
         paths = []
         places = []
@@ -68,10 +68,10 @@ class Archive(Mapping[str, Entry]):
             digest.update(entry.data)
             pending += entry.data
             if len(pending) >= _CHUNK_BYTES:
-                chunks.append(zlib.compress(pending, _LEVEL))
+                chunks.append(compress(pending))
                 pending.clear()
-        chunks.append(zlib.compress(pending, _LEVEL))
-        listing = zlib.compress(msgspec.msgpack.encode([rules, paths, places]), _LEVEL)
+        chunks.append(compress(pending))
+        listing = compress(msgspec.msgpack.encode([rules, paths, places]))
         return cls(_Stored(digest.digest(), listing, chunks))
 
     @classmethod
@@ -89,7 +89,7 @@ class Archive(Mapping[str, Entry]):
             return Entry(mode)
         number, data = self._expanded
         if number != chunk:
-            data = zlib.decompress(self._stored.chunks[chunk])
+            data = zstandard.decompress(self._stored.chunks[chunk])
             self._expanded = chunk, data
         return Entry(mode, data[start : start + size_bytes])
 

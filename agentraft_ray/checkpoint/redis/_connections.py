@@ -57,6 +57,7 @@ _SENTINEL_CHECK_S = 1.0  # How long a writer trusts the topology that Sentinel r
 _TRANSIENT = re.compile(
     r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b"
 )
+_SLOW_BYTES_PER_S = 10_000_000  # A slow server receives and syncs this much.
 
 
 class NotDurableYet(RedisError):
@@ -241,16 +242,19 @@ class ServerConnections:
         timeout_s = connection.socket_timeout
         connection.socket_timeout = None
         replies: list[Reply] = []
+        data = b"".join(commands)
+        # A folder's files can take longer than the timeout, and sending them again would not help.
+        limit_s = timeout_s and timeout_s + len(data) // _SLOW_BYTES_PER_S
         try:
-            async with asyncio.timeout(timeout_s):
-                await connection.send_packed_command(b"".join(commands), check_health=False)
+            async with asyncio.timeout(limit_s):
+                await connection.send_packed_command(data, check_health=False)
                 for _ in commands:
                     try:
                         replies.append(await connection.read_response())
                     except ResponseError as error_reply:
                         replies.append(error_reply)
         except TimeoutError:  # redis-py has closed the connection.
-            raise TimedOut(f"no response within {timeout_s:g} s") from None
+            raise TimedOut(f"no response within {limit_s:g} s") from None
         finally:
             connection.socket_timeout = timeout_s
         return replies
