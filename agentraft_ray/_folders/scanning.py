@@ -6,6 +6,7 @@ import operator
 import os
 import stat
 from functools import cached_property
+from itertools import compress
 
 from agentraft_ray._util.workdirs import relocate_bytes
 from agentraft_ray._values.folders.entries import (
@@ -119,8 +120,7 @@ class Scanner:
                 stamps.extend(map(_stamp, map(os.lstat, remaining)))
             except OSError:  # The list keeps the results before the error.
                 stamps.append(None)
-        known = self._stamps.items()
-        return {path for (path, old), new in zip(known, stamps, strict=True) if old != new}
+        return set(compress(self._stamps, map(operator.ne, self._stamps.values(), stamps)))
 
     def _visit(self, path: str) -> list[str]:
         """Bring one path up to date, and return the further paths to visit."""

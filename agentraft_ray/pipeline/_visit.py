@@ -8,7 +8,15 @@ import msgspec
 
 from agentraft_ray.pipeline._task import Task
 
-__all__ = ["FOLDER", "STATE", "NodeTask", "Visit", "attach_node_task", "find_node_task"]
+__all__ = [
+    "FOLDER",
+    "MIN_QUOTED_CHARS",
+    "STATE",
+    "NodeTask",
+    "Visit",
+    "attach_node_task",
+    "find_node_task",
+]
 
 STATE = "state"
 """The input of a node's task that holds the node's own input."""
@@ -18,6 +26,9 @@ FOLDER = "__folder__"
 
 If the node changes them, its update has a field of this name with the new `Folder`.
 """
+
+MIN_QUOTED_CHARS = 20
+"""The length from which one text inside another counts as a copy, and not as a coincidence."""
 
 
 class Visit(msgspec.Struct, frozen=True, array_like=True):

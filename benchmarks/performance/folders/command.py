@@ -167,7 +167,9 @@ def main(repetitions: int, files: tuple[int, ...], rows: int) -> Results:
         with tempfile.TemporaryDirectory() as directory:
             samples, stored = asyncio.run(measure(Path(directory), count, repetitions))
         medians = {name: _median(each) for name, each in samples.items()}
-        ratios = {name: it.elapsed_s / medians[WORKTREE].elapsed_s for name, it in medians.items()}
+        # An attempt includes the removal of its copy.
+        baseline_s = medians[WORKTREE_AND_REMOVAL].elapsed_s
+        ratios = {name: it.elapsed_s / baseline_s for name, it in medians.items()}
         lines = [
             (name, f"{it.elapsed_s * 1e3:.1f}", f"{it.cpu_s * 1e3:.1f}", f"{ratios[name]:.2f}")
             for name, it in sorted(medians.items())
