@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Self
 
 from agentraft_ray._folders import toolchains
@@ -53,15 +54,16 @@ class Access:
             sandbox=sandbox,
         )
 
-    def variables(self) -> dict[str, str]:
+    def variables(self, program: str, original: Path) -> dict[str, str]:
         """Return the environment of a command, apart from its home and temporary directories."""
         names = (*_INHERITED, *(CERTIFICATE_VARIABLES if self.network else ()), *self.env)
-        return {
+        variables = {
             # Python would overlook a second edit of the same size within one second.
             "PYTHONDONTWRITEBYTECODE": "1",
             **{name: os.environ[name] for name in names if name in os.environ},
             "PATH": os.pathsep.join(toolchains.search_path()),
         }
+        return toolchains.with_project_sources(variables, program, original)
 
 
 def checked_command(command: Words, name: str = "A command") -> tuple[str, ...]:

@@ -39,7 +39,9 @@ def run_confined(
     mounts = _host_mounts(copy, command, program, access, wanted)
     inside = [mount for mount in mounts if mount.target.is_relative_to(original)]
     mounts = [mount for mount in mounts if mount not in inside]
-    tools = [program] if is_setup and program else [mount.target for mount in inside]
+    tools = (
+        [program] if is_setup and program else [it.target for it in inside if it.kind != "--tmpfs"]
+    )
     for tool in tools:
         if tool.is_relative_to(original) and (path := enclosing_dependency(copy.folder, tool)):
             wanted.append(path)
@@ -53,13 +55,18 @@ def run_confined(
 
     place = original if _can_mount(original, mounts) else copy.path
     mounts.append(Mount("--bind", str(copy.path), place))
-    if not copy.path.is_relative_to(place):  # A prompt may have given the model this path.
+    # A prompt may have given the model the path of the copy.
+    if _is_in_memory(copy.path, mounts):
         mounts.append(Mount("--symlink", str(place), copy.path))
+    elif not copy.path.is_relative_to(place):  # The user has granted the temporary directory.
+        mounts.append(Mount("--bind", str(copy.path), copy.path))
     wanted = [path for path in (*wanted, *readable, *writable) if (original / path).exists()]
     with lending(copy.path, wanted, create_mount_point) as lent:
         for path in lent:
             kind = "--bind" if path in writable else "--ro-bind"
             mounts.append(Mount(kind, str(original / path), place / path))  # type: ignore[arg-type]
+            stores = (it for it in inside if it.kind == "--tmpfs")
+            mounts += [it for it in stores if original / path in it.target.parents]
             caches = [name for name in _NODE_CACHES if (original / path / name).is_dir()]
             if os.path.basename(path) == "node_modules":
                 mounts += [Mount("--tmpfs", "", place / path / name) for name in caches]
@@ -123,7 +130,12 @@ def _can_mount(original: Path, mounts: Sequence[Mount]) -> bool:
     """Return False for another node's path that would have to be created in a host's directory."""
     if original.is_dir():
         return original == original.resolve()
-    above = [mount for mount in mounts if mount.target in original.parents]
+    return _is_in_memory(original, mounts)
+
+
+def _is_in_memory(path: Path, mounts: Sequence[Mount]) -> bool:
+    """Return whether bubblewrap can create a path without touching a directory of the host."""
+    above = [mount for mount in reversed(mounts) if path.is_relative_to(mount.target)]
     return not above or max(above, key=lambda mount: len(mount.target.parts)).kind == "--tmpfs"
 
 
@@ -136,7 +148,7 @@ def _run(
     timeout_s: float,
     is_over: Callable[[], bool],
 ) -> tuple[int | None, str]:
-    variables = {"HOME": str(home_directory()), **access.variables()}
+    variables = {"HOME": str(home_directory()), **access.variables(command[0], place)}
     if not access.network:
         variables["CARGO_NET_OFFLINE"] = "true"
     with tempfile.TemporaryFile() as status:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 
+from agentraft_ray._folders.toolchains import is_installation
 from agentraft_ray._values.folders.value import Folder, entries_of, original_path, rules_of
 
 _lock = threading.Lock()
@@ -46,16 +47,15 @@ def find_dependencies(folder: Folder) -> list[str]:
 def enclosing_dependency(folder: Folder, tool: Path) -> str | None:
     """Return the relative path to lend for a tool in the original directory.
 
-    Return None if the tool is one of the folder's own files, which a step may edit or delete.
+    Return None for the folder's own files, which a step may edit or delete, and for the results of
+    a build, which lack the step's edits.
     """
-    original, rules = original_path(folder), rules_of(folder)
+    original = original_path(folder)
     relative = PurePosixPath(tool.relative_to(original))
     paths = [str(path) for path in reversed([relative, *relative.parents][:-1])]
     for path in paths:
-        if is_environment(original / path) or os.path.basename(path) == "node_modules":
+        if is_installation(original / path) or os.path.basename(path) == "node_modules":
             return path
-    if tool.suffix != ".py" and any(rules.ignores(path, is_directory=True) for path in paths):
-        return str(relative)
     return None
 
 

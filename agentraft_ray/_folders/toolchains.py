@@ -84,6 +84,11 @@ def tool_paths(
     return search.found
 
 
+def is_installation(directory: Path) -> bool:
+    """Return whether a directory is an environment, or holds an interpreter or a compiler."""
+    return any(os.path.exists(f"{directory}/{mark}") for mark in _INSTALLATION_MARKS)
+
+
 def package_caches() -> list[Path]:
     """Return the directories from which compilers read the packages that they have downloaded."""
     home = home_directory()
@@ -118,6 +123,22 @@ def editable_installs(prefix: Path) -> Iterator[Path]:
                 for mapping in _EDITABLE_MAPPING.findall(_read(packages / name)):
                     for path in ast.literal_eval(mapping).values():
                         yield Path(path if os.path.isdir(path) else f"{path}.py")
+
+
+def with_project_sources(variables: dict[str, str], program: str, original: Path) -> dict[str, str]:
+    """Put a project's sources on PYTHONPATH if `pip install .` has installed a copy of them.
+
+    Otherwise its tests would import that copy, which has none of a step's edits.
+    """
+    programs = filter(None, (find_program(name, original) for name in (program, "python")))
+    prefixes = {original / ".venv", *(path.parent.parent for path in programs)}
+    pattern = "lib/python*/site-packages/*.dist-info/direct_url.json"
+    for text in (_read(file) for prefix in prefixes for file in prefix.glob(pattern)):
+        if f'"{original.as_uri()}"' in text and not re.search(r'"editable": ?true', text):
+            sources = original / "src" if (original / "src").is_dir() else original
+            entries = filter(None, [variables.get("PYTHONPATH"), str(sources)])
+            return variables | {"PYTHONPATH": os.pathsep.join(entries)}
+    return variables
 
 
 class _Search:
@@ -167,12 +188,11 @@ class _Search:
         self.found += [
             prefix / name for name in ("lib", "lib64", "libexec", "include", "pyvenv.cfg")
         ]
-        is_installation = any((prefix / mark).exists() for mark in _INSTALLATION_MARKS)
         # `python -m venv .` makes a project's directory an environment, as does `npm --prefix`.
         is_shared = (
             self._is_private(prefix) or (prefix / ".git").exists() or prefix.name == ".local"
         )
-        if is_installation and not is_shared:
+        if is_installation(prefix) and not is_shared:
             names = set(_list(prefix)) - _INSTALLATION_SETTINGS
             self.found += [prefix / name for name in names if not name.startswith(".")]
         for manager in ("rustup", "uv"):

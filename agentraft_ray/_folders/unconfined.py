@@ -59,7 +59,8 @@ def run_unconfined(
         else:
             shutil.copy(source, target)
 
-    variables = {name: move_paths(value) for name, value in access.variables().items()}
+    inherited = access.variables(command[0], original)
+    variables = {name: move_paths(value) for name, value in inherited.items()}
     search = [os.path.dirname(redirect.__file__), variables.get("PYTHONPATH", "")]
     variables |= {
         "HOME": os.path.expanduser("~"),
@@ -68,7 +69,8 @@ def run_unconfined(
         "AGENTRAFT_COPY": os.path.realpath(copy.path),
     }
     words = [move_paths(word) for word in command]
-    if is_setup and "/" in words[0] and not (copy.path / words[0]).exists():
+    is_relative = "/" in words[0] and not os.path.isabs(words[0])
+    if is_setup and is_relative and enclosing_dependency(copy.folder, original / words[0]):
         words[0] = str(original / words[0])
     wanted = [] if is_setup else find_dependencies(copy.folder)
     with (

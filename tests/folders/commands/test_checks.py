@@ -297,3 +297,20 @@ async def test_checks_take_turns(repo: Path, home: Path, monkeypatch: pytest.Mon
     check = CommandVerifier(alone, sandbox=False)
     hints = await asyncio.gather(*(hint_for(repo, check, {"new": ""}) for _ in range(4)))
     assert hints == [None] * 4
+
+
+@both_ways
+async def test_an_old_build_of_the_original_is_not_tested(repo: Path, sandbox: bool) -> None:
+    write(repo, {".gitignore": "build/\n", "build/tests": "#!/bin/sh\n"})
+    check = CommandVerifier([repo / "build/tests"], sandbox=sandbox)
+    assert "exited with 127" in await hint_for(repo, check, {"calc.py": WORSE})
+
+
+@both_ways
+async def test_an_ordinary_install_of_the_project_is_not_tested(home: Path, sandbox: bool) -> None:
+    repo = write(home / "repo", {"src/calc.py": FIXED, "check.py": CHECK})
+    source = f'{{"dir_info": {{}}, "url": "{repo.as_uri()}"}}'
+    installed = {"calc.py": FIXED, "calc-1.dist-info/direct_url.json": source}
+    write(make_environment(home / "venv"), installed)
+    check = CommandVerifier([home / "venv/bin/python", "check.py"], sandbox=sandbox)
+    assert "gave 6" in await hint_for(repo, check, {"src/calc.py": WORSE})

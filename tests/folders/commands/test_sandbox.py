@@ -7,6 +7,7 @@ import os
 import shutil
 import socket
 import sys
+import tempfile
 import uuid
 from pathlib import Path
 
@@ -296,3 +297,14 @@ async def test_an_agents_typo_is_its_own_to_correct(repo: Path) -> None:
     failed = await run(repo, Step("work", missing))
     assert "must be installed" in failed.error
     assert failed.steps[0].attempts == 1
+
+
+async def test_a_granted_parent_shows_neither_the_original_nor_its_store(
+    repo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(repo, {".agentraft/log": "x", ".env": "KEY=1"})
+    monkeypatch.chdir(repo)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # The copy lies in the parent too.
+    result = await command_result(repo, ["sh", "-c", "touch new; ls -A | xargs"], write=[tmp_path])
+    assert result.output == "calc.py check.py new\n"
+    assert not (repo / "new").exists()
