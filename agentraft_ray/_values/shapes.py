@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from agentraft_ray._values.annotations import UNIONS, bare, is_typed_dict, required_keys
 from agentraft_ray._values.classes import find_similar_classes
 from agentraft_ray._values.file import FILE_TYPES
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray.errors import InvalidConfig
 
 FieldKind = Literal["text", "number", "boolean", "date", "record", "list", "fixed"]
@@ -32,7 +33,7 @@ _TYPES: dict[Any, str] = {
     dt.date: "date",
     dict: "object",
     **dict.fromkeys((list, tuple, set, frozenset, abc.Sequence), "array"),
-    **dict.fromkeys(FILE_TYPES, "file"),
+    **dict.fromkeys((*FILE_TYPES, Folder), "file"),
 }
 _KINDS: dict[str, FieldKind] = {
     "boolean": "boolean",

@@ -2,6 +2,7 @@
 //
 // Only changes are sent, as text, so JavaScript never rounds or reorders a value.
 
+import { diffBox } from "./diff.js";
 import { DocumentViewer } from "./documents.js";
 import { count, h, keepingFocus, number, replace, toast, written } from "./dom.js";
 import { formatMarkdown, looksLikeMarkdown } from "./markdown.js";
@@ -241,6 +242,7 @@ export class RecordForm {
 
   draw(field, isFixed) {
     if (field.choices.length) return this.copyOf(field);
+    if (field.diff) return diffBox(field.diff);
     if (field.kind === "list") return this.list(field, isFixed);
     if (field.kind !== "record") return h("div", { class: field.text?.length > DRAFT_CHARS ? "leaf is-draft" : "leaf" }, isFixed || field.kind === "fixed" ? plain(field) : this.input(field));
     const parts = field.parts.filter((part) => field !== this.root || !part.is_disputed);
