@@ -1,7 +1,7 @@
 """The command that runs the pipeline on a copy of `project`, and prints the diff.
 
     python -m examples.coding
-    python -m examples.coding --model anthropic:claude-haiku-5-5 --write-to repaired
+    python -m examples.coding --model PROVIDER:NAME --write-to repaired
 
 It needs bubblewrap, and ``pip install '.[folders,openai,pydantic-ai]'``.
 """
@@ -20,6 +20,7 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from agentraft_ray import Budget, Event, EventType, Folder, RulesVerifier, RunResult, Task, wrap
+from agentraft_ray._providers.registry import DEFAULT_MODELS
 from agentraft_ray.testing.model_server import ModelServer
 from examples.coding.pipeline import build_pipeline
 from examples.coding.scripted_model import create_script
@@ -27,8 +28,8 @@ from examples.coding.scripted_model import create_script
 PROJECT = Path(__file__).with_name("project")
 
 _MODELS = {
-    "OPENAI_API_KEY": "openai:gpt-6-luna",
-    "ANTHROPIC_API_KEY": "anthropic:claude-haiku-5-5",
+    "OPENAI_API_KEY": f"openai:{DEFAULT_MODELS['openai']}",
+    "ANTHROPIC_API_KEY": f"anthropic:{DEFAULT_MODELS['anthropic']}",
 }
 
 

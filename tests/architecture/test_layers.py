@@ -78,7 +78,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "__init__": _TOP | {"client", "coordinator"},
     "testing": _TOP | {"coordinator", "__init__", "agents"},
     "prompts": _COMPONENTS | {"log", "worker"},
-    "agents": _COMPONENTS | {"log", "worker", "prompts"},
+    "agents": _COMPONENTS | {"log", "worker", "prompts", "keys"},
     "evaluation": _TOP | {"coordinator", "__init__", "client", "cluster"},
     "actors": _TOP | {"coordinator", "__init__"},
     "cluster": _TOP | {"coordinator", "__init__", "actors", "client"},
@@ -233,6 +233,7 @@ SDK = {
     "wrap",
 }
 OURS = {
+    "NodeRun",
     "File",
     "Folder",
     "edits",
@@ -326,6 +327,8 @@ def layer_imported(module: str) -> str:
         return "log"
     if module.startswith("agentraft_ray.checkpoint._batches."):
         return "batch_table"
+    if module.startswith("agentraft_ray._node_runs"):
+        return "result"
     name = module.split(".")[1] if "." in module else "__init__"
     return (
         layer_name(name)
