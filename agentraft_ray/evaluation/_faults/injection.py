@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck
 from agentraft_ray._util.blocking import in_thread, is_async
@@ -59,6 +60,9 @@ __all__ = ["Injection", "Safety", "TrialInterceptor", "replace_in_record", "with
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
 _OUTAGE_TRIES = 3
+
+# All trials share the copy of a child's pipeline, so that a checked node is compiled only once.
+_unverified: WeakKeyDictionary[Pipeline, Pipeline] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -181,7 +185,6 @@ class TrialInterceptor:
         # The attempt whose output is replaced.
         self._attempt: tuple[int, int] | None = None
         self._refusals = 0
-        self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
 
     def simulates(self, name: str) -> bool:
         """Return True if a simulator performs an effect. Stored runs keep their receipts."""
@@ -417,9 +420,9 @@ class TrialInterceptor:
         """Return the pipeline to use for a child run in this trial."""
         if self.verifies:
             return pipeline
-        if id(pipeline) not in self._children:
-            self._children[id(pipeline)] = (pipeline, without_verifiers(pipeline))
-        return self._children[id(pipeline)][1]
+        if pipeline not in _unverified:
+            _unverified[pipeline] = without_verifiers(pipeline)
+        return _unverified[pipeline]
 
     @property
     def has_had_effect(self) -> bool:

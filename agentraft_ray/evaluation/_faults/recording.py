@@ -633,7 +633,7 @@ class Recording:
         ]
 
     def _sites_of(self, step: int, node: str = "") -> Iterator[Site]:
-        """Yield the sites of a step. `node` is its branch if the run is a visit of a checked node."""
+        """Yield the sites of a step. `node` is set if the run is a visit of a checked node."""
         name = self.plan.name(step)
         sites = list(self._call_sites(step, node))
         # The graph's models may run inside the process, where no reply is recorded.

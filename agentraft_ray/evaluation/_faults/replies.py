@@ -67,7 +67,7 @@ def with_reply(record: Any, before: str, after: Any) -> Any:
 def _slots(value: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], _Slot]]:
     """Yield the places of all texts and objects in plain data, with their fields' names."""
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        inner = (*path, key) if isinstance(value, dict) else path
+        inner = (*path, str(key)) if isinstance(value, dict) else path
         # A reply such as "stop" or "assistant" may equal a field of the API.
         if isinstance(item, str | dict) and key not in _API_FIELDS:
             yield inner, (value, key)
