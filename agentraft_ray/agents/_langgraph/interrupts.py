@@ -111,7 +111,9 @@ async def with_interrupts(
             *await invoke(
                 run.journal,
                 scope.child(*identity),
-                CallSpec(name="interrupt", fn=functools.partial(_as_data, request)),
+                CallSpec(
+                    name="interrupt", fn=functools.partial(_as_data, request), uses_files=False
+                ),
             )
         )
         answers[request.position :] = [
