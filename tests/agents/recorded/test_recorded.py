@@ -457,12 +457,8 @@ async def test_output_type_is_kept(shop: Shop, caplog: pytest.LogCaptureFixture)
     assert "made no model call" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("make", "outputs"), [(loops.chat, ["Reply: Kept order-1."]), (loops.async_responses, [])]
-)
-async def test_evaluation_counts_only_faults_that_arrive(
-    shop: Shop, make: Any, outputs: list[str]
-) -> None:
+@pytest.mark.parametrize("make", [loops.chat, loops.async_responses])
+async def test_evaluation_counts_only_faults_that_arrive(shop: Shop, make: Any) -> None:
     loop, seen = make(shop), list[str]()
 
     async def support(_: StepContext) -> str:
@@ -478,5 +474,5 @@ async def test_evaluation_counts_only_faults_that_arrive(
         verifier=MockVerifier(fn=lambda request: seen.append(request.output)),
         stubs={"refund": "paid-back"},
     )
-    assert [text for text in seen if "Kept" in text] == outputs
-    assert (len(report.evaluation.trials), shop.paid) == (len(outputs), [])
+    assert [text for text in seen if "Kept" in text] == ["Reply: Kept order-1."]
+    assert (len(report.evaluation.trials), shop.paid) == (1, [])
