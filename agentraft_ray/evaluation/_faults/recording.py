@@ -300,16 +300,17 @@ class Recording:
     async def restore(self, logs: RunLogs, cut: int, plan: Plan) -> RunState:
         """Write the first `cut` records to an empty, unencrypted store, and return the state.
 
-        The restored run looks as if its owner had crashed, and continues under `plan`.
+        Unless it has ended, the run looks as if its owner had crashed, and continues under `plan`.
         """
         admitted = self.records[0]
         shared = self.records[1:cut]
         # Blame or a hint forks a child that has finished.
         for name in {it.name for it in shared if isinstance(it, CallRecorded) and it.kind == "run"}:
-            if child := self.children.get(name):
-                end = len(child.records) - isinstance(child.records[-1], RunFinished)
-                if await logs.store.meta(name) is None:
-                    await child.restore(logs, end, child.plan)
+            if (child := self.children.get(name)) and await logs.store.meta(name) is None:
+                await child.restore(logs, len(child.records), child.plan)
+        # An open child would be cancelled by a rollback of its parent, and could not be forked.
+        end = [shared.pop()] if shared and isinstance(shared[-1], RunFinished) else []
+        cut -= len(end)
         assert isinstance(admitted, RunAdmitted)
         # The attempt at the cut starts again with all its samples, and must not be charged twice.
         at_cut = self.state_at(cut)
@@ -343,15 +344,16 @@ class Recording:
         )
         token = OwnerToken(self.state.token.epoch + 1, _OWNER)
         rest = []
-        for record in (*shared, OwnerClaimed(token.epoch, token.owner, now)):
+        for record in (*shared, OwnerClaimed(token.epoch, token.owner, now), *end):
             rest.append(encode_record(record))
             state.apply(record, rest[-1])
         blobs = tuple(self._logs.blobs.items())
-        await logs.store.append(
-            AppendEntry(
-                self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
-            )
+        entry = AppendEntry(
+            self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
         )
+        if state.finished is not None:
+            entry = replace(entry, status="finished", outcome=state.finished.outcome)
+        await logs.store.append(entry)
         return state
 
     # --- reading ---

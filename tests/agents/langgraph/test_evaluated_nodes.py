@@ -303,3 +303,14 @@ async def test_model_inside_the_process(is_listed: bool) -> None:
     assert silent_faults(report) == {"read": f"{int(not is_listed)} of 1", "team/write": "1 of 1"}
     [trial] = [it for it in report.evaluation.trials if it.node == "team/write"]
     assert trial.verified.output in trial.after
+
+
+async def test_check_of_the_whole_graph_repairs_a_listed_node(model: Model) -> None:
+    def is_right(output: str) -> bool:
+        return " 120 " in output
+
+    checks = dict.fromkeys(["read", "tag", "reply"])
+    graph = langgraph(model.chain(), "", start, output="reply", checks=checks)
+    report = await evaluate_step(Step("desk", graph, verifier=is_right))
+    outcomes = {trial.node: trial.verified.outcome for trial in report.evaluation.trials}
+    assert outcomes == {"read": "recovered", "tag": "harmless", "reply": "recovered"}
