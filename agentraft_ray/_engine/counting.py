@@ -18,7 +18,6 @@ from agentraft_ray._protocol.records import SampleRecorded
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.field_votes import Ballots, count_fields
 from agentraft_ray._worker.output_keys import stored_key
-from agentraft_ray.checkpoint._log.outputs import task_copy
 
 __all__ = ["FieldCounter"]
 
@@ -42,7 +41,7 @@ class FieldCounter:
                 count_fields,
                 Ballots(command.stage, samples),
                 compiled.functions[command.step % run.hosted.width],
-                task_copy(run.state.task),
+                run.outputs.task(),
                 compiled.limits.max_payload_bytes,
             )
             try:
@@ -60,9 +59,7 @@ class FieldCounter:
                 data = await run.outputs.fetch_payload(output)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_TIMEOUT_S):
-                        keys[output.digest] = await stored_key(
-                            data, step, task_copy(run.state.task)
-                        )
+                        keys[output.digest] = await stored_key(data, step, run.outputs.task())
         return KeysReturned(command.call, keys)
 
 

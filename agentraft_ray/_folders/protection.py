@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
 from agentraft_ray._folders.dependencies import find_dependencies
-from agentraft_ray._values.folders.entries import LINK, Entry, is_file
+from agentraft_ray._values.folders.entries import LINK, TreeEntry, is_file
 from agentraft_ray._values.folders.rules import matching_paths
 from agentraft_ray._values.folders.value import Folder, entries_of, original_path
 
@@ -84,15 +84,17 @@ def _split(patterns: Sequence[str]) -> tuple[list[str], list[str]]:
     return protecting, [pattern[1:] for pattern in patterns if pattern.startswith("!")]
 
 
-def _has_content(entry: Entry | None) -> bool:
+def _has_content(entry: TreeEntry | None) -> bool:
     return entry is not None and bool(entry.data.strip())
 
 
-def _is_link(entry: Entry | None) -> bool:
+def _is_link(entry: TreeEntry | None) -> bool:
     return entry is not None and entry.mode == LINK
 
 
-def _named_files(command: Sequence[str], entries: Mapping[str, Entry], original: str) -> set[str]:
+def _named_files(
+    command: Sequence[str], entries: Mapping[str, TreeEntry], original: str
+) -> set[str]:
     """Return the command's program, and the script that an interpreter runs, if they are files."""
     is_interpreter = os.path.basename(command[0]).startswith(("python", "sh", "bash", "node"))
     words = command[: 2 if is_interpreter else 1]
@@ -101,7 +103,7 @@ def _named_files(command: Sequence[str], entries: Mapping[str, Entry], original:
 
 
 def _shadowing_modules(
-    added: Sequence[str], old: Mapping[str, Entry], tests: set[str]
+    added: Sequence[str], old: Mapping[str, TreeEntry], tests: set[str]
 ) -> Iterator[str]:
     """Yield the new files that Python would import instead of a test, its runner or a library."""
     taken = (sys.stdlib_module_names - _HARMLESS_MODULES) | _RUNNER_MODULES
@@ -125,7 +127,7 @@ def _shadowing_modules(
             yield path
 
 
-def _changes_settings(path: str, old: Entry | None, new: Entry | None) -> bool:
+def _changes_settings(path: str, old: TreeEntry | None, new: TreeEntry | None) -> bool:
     """Return whether a file that also lists dependencies has other settings for the tests."""
     read = _SETTINGS_READERS.get(os.path.basename(path))
     if read is None:

@@ -13,7 +13,7 @@ from agentraft_ray._values.folders.entries import (
     DIRECTORY,
     SPECIAL,
     Changes,
-    Entry,
+    TreeEntry,
     is_valid_path,
     lstat_or_none,
     mode_of,
@@ -30,7 +30,7 @@ _Stamp = tuple[int, int, int, int, int]
 _CTIME, _MODE, _SIZE = range(3)
 
 
-class Snapshot:
+class CopyState:
     """The state of a working copy at one moment.
 
     Attributes:
@@ -49,7 +49,7 @@ class Snapshot:
         return plain_digest(rows)
 
 
-def entry_digest(entry: Entry | None) -> bytes:
+def entry_digest(entry: TreeEntry | None) -> bytes:
     """Return a digest of an entry that is the same at every path of the copy."""
     return plain_digest(entry and (entry.mode, relocate_bytes(entry.data)))
 
@@ -70,7 +70,7 @@ class Scanner:
         self._changes: Changes = {}
         self._ignored: set[str] = set()
         self._ignored_changes: list[str] = []
-        self._snapshot = Snapshot({}, 0)
+        self._snapshot = CopyState({}, 0)
         now = self._read_clock()
         paths = ["", *start]
         self._stamps = dict(
@@ -82,7 +82,7 @@ class Scanner:
         # A path that has changed in the current tick of the clock can change again unnoticed.
         self._recent = {path for path, stamp in self._stamps.items() if stamp[_CTIME] >= now}
 
-    def scan(self) -> Snapshot:
+    def scan(self) -> CopyState:
         """Return the current state, or raise InvalidFile if it is over a limit."""
         now = self._read_clock()
         suspects = self._recent | self._find_restamped()
@@ -95,10 +95,10 @@ class Scanner:
                 self._recent.add(path)
         ignored_count = len(self._ignored_changes)
         if (self._changes, ignored_count) != (self._snapshot.changes, self._snapshot.ignored_count):
-            self._snapshot = Snapshot(dict(self._changes), ignored_count)
+            self._snapshot = CopyState(dict(self._changes), ignored_count)
         return self._snapshot
 
-    def ignored_between(self, before: Snapshot, after: Snapshot) -> list[str]:
+    def ignored_between(self, before: CopyState, after: CopyState) -> list[str]:
         """Return the ignored paths that have changed between two scans, without caches."""
         return sorted(set(self._ignored_changes[before.ignored_count : after.ignored_count]))
 

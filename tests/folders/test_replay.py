@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Folder, Guard, GuardTrace, Limits, Step, StepContext, edits, wrap
-from agentraft_ray.testing import check_replay
+from agentraft_ray.testing import check_replay, interrupt_at_call
 from tests.folders.trees import append, copies, job, output_of, run, until, write
 
 
@@ -107,8 +107,8 @@ async def test_guard_finds_the_call_of_an_earlier_execution(shop: Path) -> None:
 
     @guard.before(publish)
     def was_read(path: str, trace: GuardTrace) -> bool:
-        read = trace.latest("read", path=path)
-        return read.arguments["path"] == path
+        [read] = [call for call in trace.calls if call.name == "read"]
+        return read.arguments["path"] == path and trace.results("read", path=path) == [""]
 
     def agent(ctx: StepContext) -> None:
         path = str(ctx.workdir / "log.txt")
@@ -141,6 +141,23 @@ async def test_call_runs_again_for_its_ignored_files_but_keeps_its_result(shop: 
     folder = await across_a_question(agent, shop)
     assert (folder.read("log.txt"), folder.read("lock")) == (b"1True", b"1")
     assert ran == ["install", "test", "install"]
+
+
+async def test_effect_inside_a_repeated_call_is_recorded_like_any_other(shop: Path) -> None:
+    installs = []
+    paid = []
+
+    async def agent(ctx: StepContext) -> None:
+        async def install() -> None:
+            installs.append(write(ctx.workdir, {"node_modules/a.js": "", "lock": ""}))
+            if len(installs) > 1:
+                await ctx.once("licence", lambda: paid.append(ctx.idempotency_key))
+
+        await ctx.call(install, name="install")
+
+    step = Step("fix", edits(agent))
+    replayed = await interrupt_at_call(lambda store: wrap(step, store=store), job(shop), 1)
+    assert ([effect.name for effect in replayed.result.effects], len(paid)) == (["licence"], 1)
 
 
 @pytest.mark.parametrize("kind", ["effect", "model"])

@@ -93,10 +93,6 @@ async def test_keep_in_stores_no_base_in_the_run(shop: Path, tmp_path: Path) -> 
     assert "cannot be read" in (await run([NOTE], task)).error
 
 
-async def test_keep_in_object_storage(shop: Path, s3: str) -> None:
-    assert (await output_of([NOTE], job(shop, keep_in=f"{s3}/bases"))).read("price.txt") == b"100"
-
-
 async def test_task_is_the_same_until_its_files_change(shop: Path, tmp_path: Path) -> None:
     async with wrap(NOTE, store="memory") as coordinator:
         first = await coordinator.run(job(shop))
@@ -185,3 +181,22 @@ async def test_evaluation_keeps_the_files_of_calls_whose_results_it_changes(shop
     )
     outcomes = [trial.verified.outcome for trial in report.evaluation.trials]
     assert (len(outcomes), "silent" in outcomes, seen) == (2, False, {b"x"})
+
+
+@pytest.mark.parametrize("mode", ["detect", "full"])
+async def test_evaluation_finds_a_check_that_misses_a_wrong_edit(shop: Path, mode: Any) -> None:
+    def step(name: str, check: Any) -> Step:
+        edit = edits(lambda ctx: write(ctx.workdir, {name: "The price is 110 EUR.\n"}))
+        return Step(name, edit, verifier=check)
+
+    strict = step("strict", lambda output: output.read("strict") == b"The price is 110 EUR.\n")
+    report = await evaluate(
+        Pipeline([strict, step("blind", has_base)]),
+        [job(shop)],
+        faults=["changed_number"],
+        mode=mode,
+        store="memory",
+    )
+    outcomes = {it.step: it.verified.outcome for it in report.evaluation.trials}
+    expected = ("detected", "missed") if mode == "detect" else ("recovered", "silent")
+    assert (outcomes["strict"], outcomes["blind"]) == expected

@@ -10,13 +10,13 @@ import stat
 import tempfile
 from collections.abc import Callable, Mapping
 
-from agentraft_ray._values.folders.changes import Change
+from agentraft_ray._values.folders.changes import PathChange
 from agentraft_ray._values.folders.entries import (
     DIRECTORY,
     EXECUTABLE,
     LINK,
     Changes,
-    Entry,
+    TreeEntry,
     check_path,
     create_entry,
     is_file,
@@ -31,7 +31,7 @@ from agentraft_ray.errors import FolderConflict
 _MAX_NAMED_PATHS = 20
 
 
-def apply_changes(root: str, changes: Mapping[str, Change]) -> Changes:
+def apply_changes(root: str, changes: Mapping[str, PathChange]) -> Changes:
     """Write the changes that a directory lacks, and return them. See `Folder.apply_to`."""
     due = _find_due(root, changes)
     if not due:
@@ -45,7 +45,7 @@ def apply_changes(root: str, changes: Mapping[str, Change]) -> Changes:
     return due
 
 
-def _find_due(root: str, changes: Mapping[str, Change]) -> Changes:
+def _find_due(root: str, changes: Mapping[str, PathChange]) -> Changes:
     """Return the new entries that are not on the disk yet, or raise FolderConflict."""
     due: Changes = {}
     conflicts = []
@@ -82,18 +82,18 @@ def _is_obstacle(path: str) -> bool:
 def _has_room(
     root: str,
     path: str,
-    changes: Mapping[str, Change],
+    changes: Mapping[str, PathChange],
     obstacle: str | None,
-    present: Entry | None,
+    present: TreeEntry | None,
 ) -> bool:
     """Return True if the changes remove everything that is in the way of a new entry."""
     if changes[path].new is None:
         return True
-    if any(it in changes and changes[it].new != Entry(DIRECTORY) for it in parents(path)):
+    if any(it in changes and changes[it].new != TreeEntry(DIRECTORY) for it in parents(path)):
         return False
     if obstacle is not None:
         return obstacle in changes
-    if present != Entry(DIRECTORY):
+    if present != TreeEntry(DIRECTORY):
         return True
     return all(
         os.path.relpath(f"{parent}/{name}", root) in changes
@@ -142,7 +142,7 @@ class _Transaction:
                 paths=[],
             ) from error
 
-    def _stage(self, staged: str, target: str, entry: Entry) -> None:
+    def _stage(self, staged: str, target: str, entry: TreeEntry) -> None:
         create_entry(staged, entry, is_durable=True)
         old = lstat_or_none(target)
         if entry.mode == LINK or old is None or not stat.S_ISREG(old.st_mode):
@@ -154,7 +154,7 @@ class _Transaction:
             permissions |= (permissions & 0o444) >> 2
         os.chmod(staged, old.st_mode & 0o777 if mode_of(old) == entry.mode else permissions)
 
-    def _clear(self, backup: str, path: str, entry: Entry | None) -> None:
+    def _clear(self, backup: str, path: str, entry: TreeEntry | None) -> None:
         """Remove the old entry at a path, or only back it up if a file will replace it."""
         target = f"{self._root}/{path}"
         if any(_is_obstacle(f"{self._root}/{it}") for it in parents(path)):
@@ -178,7 +178,7 @@ class _Transaction:
         self._undo.append(functools.partial(os.replace, backup, target))
         return True
 
-    def _place(self, staged: str, path: str, entry: Entry) -> None:
+    def _place(self, staged: str, path: str, entry: TreeEntry) -> None:
         directories = [*parents(path), path] if entry.mode == DIRECTORY else parents(path)
         for directory in (f"{self._root}/{it}" for it in directories):
             if not os.path.lexists(directory):

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import msgspec
 import zstandard
 
-from agentraft_ray._values.folders.entries import Entry
+from agentraft_ray._values.folders.entries import TreeEntry
 from agentraft_ray._values.folders.rules import Rules
 
 # Small files compress better together, and reading one file expands only its chunk.
 _CHUNK_BYTES = 256 * 1024
 
 
-class Place(NamedTuple):
+class _Place(NamedTuple):
     """The mode of an entry, and the position of its data in an expanded chunk."""
 
     mode: str
@@ -34,7 +34,7 @@ class _Stored(msgspec.Struct, array_like=True):
     chunks: list[bytes]
 
 
-class Archive(Mapping[str, Entry]):
+class Archive(Mapping[str, TreeEntry]):
     """The entries of a directory by path, in sorted order. They stay compressed in memory.
 
     Attributes:
@@ -46,14 +46,14 @@ class Archive(Mapping[str, Entry]):
     def __init__(self, stored: _Stored) -> None:
         self.digest = stored.digest
         self.rules, paths, places = msgspec.msgpack.decode(
-            zstandard.decompress(stored.listing), type=tuple[Rules, list[bytes], list[Place]]
+            zstandard.decompress(stored.listing), type=tuple[Rules, list[bytes], list[_Place]]
         )
         self.places = dict(zip(map(os.fsdecode, paths), places, strict=True))
         self._stored = stored
         self._expanded = (-1, b"")
 
     @classmethod
-    def create(cls, entries: Iterable[tuple[str, Entry]], rules: Rules) -> Archive:
+    def create(cls, entries: Iterable[tuple[str, TreeEntry]], rules: Rules) -> Archive:
         """Compress entries, which must be sorted by path."""
         compress = zstandard.ZstdCompressor().compress
         digest = hashlib.sha256()
@@ -63,7 +63,7 @@ class Archive(Mapping[str, Entry]):
         pending = bytearray()
         for path, entry in entries:
             paths.append(os.fsencode(path))
-            places.append(Place(entry.mode, len(chunks), len(pending), len(entry.data)))
+            places.append(_Place(entry.mode, len(chunks), len(pending), len(entry.data)))
             digest.update(b"%s\0%s %d\0" % (paths[-1], entry.mode.encode(), len(entry.data)))
             digest.update(entry.data)
             pending += entry.data
@@ -83,15 +83,15 @@ class Archive(Mapping[str, Entry]):
         """Return the stored form."""
         return msgspec.msgpack.encode(self._stored)
 
-    def __getitem__(self, path: str) -> Entry:
+    def __getitem__(self, path: str) -> TreeEntry:
         mode, chunk, start, size_bytes = self.places[path]
         if not size_bytes:
-            return Entry(mode)
+            return TreeEntry(mode)
         number, data = self._expanded
         if number != chunk:
             data = zstandard.decompress(self._stored.chunks[chunk])
             self._expanded = chunk, data
-        return Entry(mode, data[start : start + size_bytes])
+        return TreeEntry(mode, data[start : start + size_bytes])
 
     def __contains__(self, path: object) -> bool:
         return path in self.places

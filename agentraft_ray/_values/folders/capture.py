@@ -12,7 +12,7 @@ from agentraft_ray._values.folders.entries import (
     DIRECTORY,
     LINK,
     SPECIAL,
-    Entry,
+    TreeEntry,
     describe_leaving_link,
     is_valid_path,
     lstat_or_none,
@@ -48,7 +48,7 @@ def exact_pattern(path: str) -> str:
     return "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", path)
 
 
-def _read_entries(root: Path, paths: list[str]) -> Iterator[tuple[str, Entry]]:
+def _read_entries(root: Path, paths: list[str]) -> Iterator[tuple[str, TreeEntry]]:
     for path in paths:
         entry = read_entry(f"{root}/{path}")
         if entry is not None and entry.mode != SPECIAL:

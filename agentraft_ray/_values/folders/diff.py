@@ -8,16 +8,16 @@ import re
 from collections.abc import Iterator, Sequence
 
 from agentraft_ray._values.folders.changes import as_text
-from agentraft_ray._values.folders.entries import DIRECTORY, LINK, Entry, is_file, plain_digest
+from agentraft_ray._values.folders.entries import DIRECTORY, LINK, TreeEntry, is_file, plain_digest
 
 _CONTEXT_LINES = 3
 _MAX_COMPARED_LINES = 10_000  # difflib is quadratic, so a longer part is replaced as a whole.
 
 
-def diff_lines(path: str, old: Entry | None, new: Entry | None) -> Iterator[str]:
+def diff_lines(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
     """Yield the diff of one path. Changes that a patch cannot express start with "#"."""
-    if Entry(DIRECTORY) in (old, new):
-        verb = "new" if new == Entry(DIRECTORY) else "deleted"
+    if TreeEntry(DIRECTORY) in (old, new):
+        verb = "new" if new == TreeEntry(DIRECTORY) else "deleted"
         yield f"# {verb} directory {_quote(f'b/{path}')}\n"
     old = old if is_file(old) else None
     new = new if is_file(new) else None
@@ -33,14 +33,14 @@ def note_line(path: str, note: str) -> str:
     return f"# {_quote(f'b/{path}')}: {note}\n"
 
 
-def describe_entry(entry: Entry | None) -> str:
+def describe_entry(entry: TreeEntry | None) -> str:
     """Return the size, mode and digest of a file that a diff does not show."""
     if entry is None or entry.mode == DIRECTORY:
         return "no file"
     return f"{len(entry.data):,} bytes, mode {entry.mode}, digest {plain_digest(entry).hex()[:12]}"
 
 
-def _diff_file(path: str, old: Entry | None, new: Entry | None) -> Iterator[str]:
+def _diff_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
     before = as_text(old.data) if old else ""
     after = as_text(new.data) if new else ""
     if before is None or after is None:
@@ -74,8 +74,8 @@ class _Matcher(difflib.SequenceMatcher[str]):
 
     def __init__(self, before: list[str], after: list[str]) -> None:
         super().__init__()
-        start = _count_equal(before, after)
-        end = _count_equal(before[start:][::-1], after[start:][::-1])
+        start = count_equal(before, after)
+        end = count_equal(before[start:][::-1], after[start:][::-1])
         old = before[start : len(before) - end]
         new = after[start : len(after) - end]
         inner = []
@@ -91,7 +91,8 @@ class _Matcher(difflib.SequenceMatcher[str]):
         return self._blocks
 
 
-def _count_equal(first: Sequence[str], second: Sequence[str]) -> int:
+def count_equal(first: Sequence[str], second: Sequence[str]) -> int:
+    """Return the number of equal lines at the start of two files."""
     differences = (at for at, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
     return next(differences, min(len(first), len(second)))
 

@@ -29,18 +29,18 @@ _FORBIDDEN_NAMES = frozenset({"", ".", "..", ".git"})
 _DIGEST_BYTES = 16
 
 
-class Entry(NamedTuple):
+class TreeEntry(NamedTuple):
     """A file, link or directory. The data of a link is its target."""
 
     mode: str
     data: bytes = b""
 
 
-Changes = dict[str, Entry | None]
+Changes = dict[str, TreeEntry | None]
 """The new entry of each changed path. None deletes the path."""
 
 
-def is_file(entry: Entry | None) -> bool:
+def is_file(entry: TreeEntry | None) -> bool:
     """Return True for a file or a link."""
     return entry is not None and entry.mode != DIRECTORY
 
@@ -80,7 +80,7 @@ def lstat_or_none(path: str) -> os.stat_result | None:
         return None
 
 
-def read_entry(path: str) -> Entry | None:
+def read_entry(path: str) -> TreeEntry | None:
     """Return the entry at an absolute path, or None if there is none."""
     info = lstat_or_none(path)
     if info is None:
@@ -88,16 +88,16 @@ def read_entry(path: str) -> Entry | None:
     mode = mode_of(info)
     try:
         if mode == LINK:
-            return Entry(LINK, os.fsencode(os.readlink(path)))
+            return TreeEntry(LINK, os.fsencode(os.readlink(path)))
         if mode in (DIRECTORY, SPECIAL):
-            return Entry(mode)
+            return TreeEntry(mode)
         with open(path, "rb", buffering=0) as file:
-            return Entry(mode, file.readall())
+            return TreeEntry(mode, file.readall())
     except FileNotFoundError:  # Another process has just removed it.
         return None
 
 
-def create_entry(path: str, entry: Entry, *, is_durable: bool = False) -> None:
+def create_entry(path: str, entry: TreeEntry, *, is_durable: bool = False) -> None:
     """Create an entry at an absolute path, or raise FileExistsError."""
     if entry.mode == DIRECTORY:
         os.mkdir(path)
@@ -117,7 +117,7 @@ def create_entry(path: str, entry: Entry, *, is_durable: bool = False) -> None:
         os.close(descriptor)
 
 
-def fill_directory(root: str, entries: Iterable[tuple[str, Entry]]) -> None:
+def fill_directory(root: str, entries: Iterable[tuple[str, TreeEntry]]) -> None:
     """Write entries to an empty directory. Each must follow its parent.
 
     Raises:

@@ -14,7 +14,7 @@ from agentraft_ray._values.folders.archive import Archive
 from agentraft_ray._values.folders.bases import Base, restored_base
 from agentraft_ray._values.folders.capture import capture, exact_pattern
 from agentraft_ray._values.folders.changes import (
-    Change,
+    PathChange,
     as_text,
     compare,
     pack_changes,
@@ -24,7 +24,7 @@ from agentraft_ray._values.folders.diff import describe_entry, diff_lines, note_
 from agentraft_ray._values.folders.entries import (
     DIRECTORY,
     Changes,
-    Entry,
+    TreeEntry,
     fill_directory,
     is_file,
     plain_digest,
@@ -65,7 +65,7 @@ class Folder:
     _digest: bytes
     _original: str
     _packed = b""
-    _unpacked: dict[str, Change] | None = None
+    _unpacked: dict[str, PathChange] | None = None
     _touched: tuple[str, ...] = ()  # The paths that the latest step has changed.
     _steps: tuple[str, ...] = ()  # The steps that have edited it, in order.
 
@@ -182,7 +182,7 @@ class Folder:
         return [name for name in self.changed if name in written]
 
     @property
-    def _changes(self) -> dict[str, Change]:
+    def _changes(self) -> dict[str, PathChange]:
         if self._unpacked is None:
             self._unpacked = unpack_changes(self._packed)
         return self._unpacked
@@ -213,14 +213,14 @@ class Folder:
         return f"Folder({self._original!r}, {len(self.changed)} changed)"
 
 
-class FolderEntries(Mapping[str, Entry]):
+class FolderEntries(Mapping[str, TreeEntry]):
     """The entries of a folder by path, in sorted order. A file is expanded when it is looked up.
 
     Attributes:
         base: The entries at the capture.
     """
 
-    def __init__(self, base: Archive, changes: Mapping[str, Change]) -> None:
+    def __init__(self, base: Archive, changes: Mapping[str, PathChange]) -> None:
         self.base = base
         self._changed = {path: it.new for path, it in changes.items()}
 
@@ -228,7 +228,7 @@ class FolderEntries(Mapping[str, Entry]):
         """Return the mode of an entry without expanding it."""
         return self[path].mode if path in self._changed else self.base.places[path].mode
 
-    def __getitem__(self, path: str) -> Entry:
+    def __getitem__(self, path: str) -> TreeEntry:
         entry = self._changed[path] if path in self._changed else self.base[path]
         if entry is None:
             raise KeyError(path)
@@ -299,27 +299,35 @@ def entries_of(folder: Folder) -> FolderEntries:
 def with_changes(folder: Folder, changes: Changes, step: str) -> Folder:
     """Return the folder that a step has made from another. This may block."""
     latest = {path: change.new for path, change in folder._changes.items()} | changes
-    result = copy.copy(folder)
-    result._unpacked = compare(folder._base.open(), latest)
-    result._packed = pack_changes(result._unpacked)
-    new = [(os.fsencode(path), change.new) for path, change in result._unpacked.items()]
-    result._digest = plain_digest([folder._base_digest, new]) if new else folder._base_digest
+    result = with_path_changes(folder, compare(folder._base.open(), latest))
     result._touched = tuple(sorted(changes))
     result._steps = (*folder._steps, step)
     return result
 
 
+def path_changes(folder: Folder) -> Mapping[str, PathChange]:
+    """Return the change of each path since the capture."""
+    return folder._changes
+
+
+def with_path_changes(folder: Folder, changes: dict[str, PathChange]) -> Folder:
+    """Return a folder that has other `path_changes`."""
+    result = copy.copy(folder)
+    result._unpacked = changes
+    result._packed = pack_changes(changes)
+    new = [(os.fsencode(path), change.new) for path, change in changes.items()]
+    result._digest = plain_digest([folder._base_digest, new]) if new else folder._base_digest
+    return result
+
+
 def as_captured(folder: Folder) -> Folder:
     """Return a folder without the changes of any step."""
-    result = copy.copy(folder)
-    result._digest = folder._base_digest
-    result._packed = b""
-    result._unpacked = None
+    result = with_path_changes(folder, {})
     result._touched = result._steps = ()
     return result
 
 
-def latest_changes(folder: Folder, base: Mapping[str, Entry]) -> Changes:
+def latest_changes(folder: Folder, base: Mapping[str, TreeEntry]) -> Changes:
     """Return the changes of the latest step. `base` has the folder's captured entries."""
     changes = folder._changes
     return {
@@ -383,14 +391,15 @@ def _diff(folder: Folder, *, reads_base: bool) -> Iterator[str]:
 
 
 def diff_path(folder: Folder, path: str, *, reads_base: bool) -> Iterator[str]:
-    """Yield the diff of one changed path."""
-    old, new, old_digest = folder._changes[path]
+    """Yield the diff of one changed path. Only with `reads_base` is it always a valid patch."""
+    old, new, old_digest, was_binary = folder._changes[path]
     if not old_digest:
         yield from diff_lines(path, old, new)
-    elif reads_base:
+    elif reads_base and not was_binary:
         yield from diff_lines(path, folder._base.open()[path], new)
     else:
-        yield note_line(path, f"was binary or large, and is now {describe_entry(new)}")
-        # A check must see everything that a step has written.
-        if new is not None and as_text(new.data):
-            yield from diff_lines(path, Entry(new.mode), new)
+        before = "binary" if was_binary else "too large to show"
+        yield note_line(path, f"was {before}, and is now {describe_entry(new)}")
+        # A check must see every text that a step has written.
+        if not reads_base and new is not None and as_text(new.data):
+            yield from diff_lines(path, TreeEntry(new.mode), new)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray._folders.scanning import Snapshot
+from agentraft_ray._folders.scanning import CopyState
 from agentraft_ray._protocol.messages import CallEvent, CheckBlame
 from agentraft_ray._protocol.records import BLAME_OF_NODE, CallRecorded, Payload, TaskRecord
 from agentraft_ray._result import RunResult
@@ -70,7 +70,7 @@ class NodeSpec(NamedTuple):
     takes_hint: bool
     encode: Callable[[tuple[Folder, Folder] | None], NodeInputs]
     find_blamed: Callable[[str], str | None]
-    before_draft: Snapshot | None = None
+    before_draft: CopyState | None = None
 
 
 class NodeResult(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 from langchain_core.runnables import RunnableConfig
 
-from agentraft_ray._folders.scanning import Snapshot
+from agentraft_ray._folders.scanning import CopyState
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.nodes import find_latest_visit, node_name
 from agentraft_ray._protocol.records import CallRecorded
@@ -54,7 +54,7 @@ class Draft(NamedTuple):
     """The result of a node that has run in the graph's step, and the files before that."""
 
     result: Any
-    files_before: Snapshot | None
+    files_before: CopyState | None
 
 
 class NodeArguments(msgspec.Struct, frozen=True, array_like=True):
@@ -165,7 +165,7 @@ class Visits:
     def _outputs(self) -> bytes:
         return self._run.codec.encode(dict(self._run.ctx.outputs) if self._needs_outputs else {})
 
-    async def snapshot_files(self) -> Snapshot | None:
+    async def snapshot_files(self) -> CopyState | None:
         """Return the state of the graph's working copy, or None if it has none."""
         files = self._run.journal.execution.files
         return files and await self._run.journal.host.run(files.snapshot())

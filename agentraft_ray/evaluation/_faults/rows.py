@@ -26,6 +26,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
 from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log
@@ -37,6 +38,7 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
 )
 from agentraft_ray.evaluation._faults.detection import Detector, guard_objections
+from agentraft_ray.evaluation._faults.edited_files import change_written_text
 from agentraft_ray.evaluation._faults.excerpts import excerpt, excerpts
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Fault, FaultContext
 from agentraft_ray.evaluation._faults.injection import (
@@ -722,22 +724,25 @@ class _Work:
         trial_id = candidate.trial_id(self._case.task_id)
         if fault.disruption is not None:
             return Injection(site, step, fault.disruption)
-        before, others, earlier, seen = self._values_at(clean, site)
+        with clean.reading_folders():
+            before, others, earlier, seen = self._values_at(clean, site)
 
         def change(value: Any, draw: int = 0) -> Any:
             random = Random(f"{trial_id}/{draw}" if draw else trial_id)
-            return fault.apply(
-                value,
-                FaultContext(
-                    random=random,
-                    site=site.kind,
-                    name=site.name or site.child_step or step,
-                    others=others,
-                    earlier=earlier,
-                    seen=seen,
-                    argument=argument,
-                ),
+            context = FaultContext(
+                random=random,
+                site=site.kind,
+                name=site.name or site.child_step or step,
+                others=others,
+                earlier=earlier,
+                seen=seen,
+                argument=argument,
             )
+            changed = fault.apply(value, context)
+            if changed is not NOT_APPLICABLE or not isinstance(value, Folder):
+                return changed
+            changed = change_written_text(value, lambda text: fault.apply(text, context), random)
+            return NOT_APPLICABLE if changed is value else changed
 
         if argument:
             # A user's fault may choose its own argument, so repeat it until it chooses this one.
@@ -755,10 +760,10 @@ class _Work:
             return None
         if site.call is not None or site.child is not None:
             return Injection(site, step, None, before, after, change=change)
+        output_type = self._compiled.output_types[site.step % self._compiled.plan.width]
         try:
-            data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(
-                after, "typed"
-            )
+            with clean.reading_folders():
+                data = output_type.encode(after, "typed")
         except OutputNotEncodable:
             return None
         return (
