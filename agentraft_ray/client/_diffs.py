@@ -73,7 +73,7 @@ def folder_diff(folder: Folder) -> FolderDiff:
 def _file_diff(
     folder: Folder, path: str, is_latest: bool, max_lines: int, max_chars: int
 ) -> FileDiff:
-    old, new, _ = folder._changes[path]
+    old, new, *_ = folder._changes[path]
     notes = []
     if new and new.mode == LINK:
         notes.append("symbolic link")

@@ -119,7 +119,8 @@ def _decide(patterns: Sequence[bytes], path: bytes, is_directory: bool) -> bool 
 @functools.lru_cache(maxsize=16_384)
 def _compile(line: bytes) -> Pattern | None:
     with importing_extra("A Folder", "folders"):
-        from dulwich.ignore import MalformedPattern, Pattern  # noqa: PLC0415
+        from dulwich.ignore import Pattern  # noqa: PLC0415
+        from dulwich.wildmatch import MalformedPattern  # noqa: PLC0415
     try:
         return Pattern(line)
     except MalformedPattern:  # Git skips such a line too.

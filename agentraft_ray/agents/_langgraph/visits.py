@@ -168,7 +168,7 @@ class Visits:
     async def snapshot_files(self) -> CopyState | None:
         """Return the state of the graph's working copy, or None if it has none."""
         files = self._run.journal.execution.files
-        return files and await self._run.journal.host.run(files.snapshot())
+        return None if files is None else await self._run.journal.host.run(files.snapshot())
 
     async def verify(
         self, place: Place, scope: Scope, state: Any, config: RunnableConfig, draft: Draft | None

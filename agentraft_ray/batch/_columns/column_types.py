@@ -21,6 +21,7 @@ from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_typed_dict
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import items_of
+from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._values.instances import is_data_class, json_value
 from agentraft_ray._values.shapes import Shape, kind_of
 from agentraft_ray.errors import OutputNotEncodable
@@ -39,7 +40,7 @@ SCALARS: dict[type, str] = {
     dt.date: "date",
     Decimal: "decimal",
     **dict.fromkeys((str, uuid.UUID, dt.time, dt.timedelta), "text"),
-    **dict.fromkeys((pathlib.Path, pathlib.PosixPath), "text"),
+    **dict.fromkeys((pathlib.Path, pathlib.PosixPath, Folder), "text"),
 }
 _SCHEMA_TYPES = {
     "boolean": "bool",
