@@ -46,13 +46,20 @@ def with_openai_agents(client: Any) -> Any:
     return openai_agents(Agent("editor", model=model, tools=[function_tool(append_file)]), prompt)
 
 
-def with_langgraph(client: Any) -> Any:
+def with_langgraph(client: Any, **options: Any) -> Any:
     from langchain.agents import create_agent
     from langchain_openai import ChatOpenAI
 
     clients = {"root_async_client": client, "async_client": client.chat.completions}
     model = ChatOpenAI(model="any", api_key="key", **clients)
-    return langgraph(create_agent(model, [append_file]), prompt=prompt)
+    return langgraph(create_agent(model, [append_file]), prompt=prompt, **options)
+
+
+def with_checked_nodes(client: Any) -> Any:
+    def has_written(output: Any) -> bool:
+        return output["__folder__"].changed == ["log.txt"]
+
+    return with_langgraph(client, checks={"model": None, "tools": has_written})
 
 
 def with_strands(client: Any) -> Any:
@@ -97,7 +104,14 @@ async def server() -> AsyncIterator[ModelServer]:
 
 
 @pytest.fixture(
-    params=[with_pydantic_ai, with_openai_agents, with_langgraph, with_strands, with_plain_loop]
+    params=[
+        with_pydantic_ai,
+        with_openai_agents,
+        with_langgraph,
+        with_checked_nodes,
+        with_strands,
+        with_plain_loop,
+    ]
 )
 async def make_agent(request: Any, server: ModelServer) -> AsyncIterator[Callable[[], Any]]:
     async with openai.AsyncOpenAI(base_url=server.base_url("openai"), api_key="key") as client:
@@ -117,6 +131,41 @@ async def test_replay_on_another_node_pays_for_no_call_twice(
     replayed = await interrupt_at_call(on_next_node, job(shop), 1)
     assert replayed.result.output.read("log.txt") == b"ab"
     assert len(server.requests) == 3
+
+
+async def test_replay_keeps_signed_reasoning(shop: Path) -> None:
+    import anthropic
+    from pydantic_ai import Agent
+    from pydantic_ai.models.anthropic import AnthropicModel
+    from pydantic_ai.providers.anthropic import AnthropicProvider
+
+    thoughts = []
+
+    def think(request: Any) -> Reply:
+        messages = request.body["messages"]
+        if len(messages) > 1:
+            assert messages[1]["content"][0]["thinking"] == thoughts[-1]
+            return Reply(text="Done.")
+        [root] = re.findall(r"<(/[^>]*)>", json.dumps(messages))
+        thoughts.append(f"{root} has a log, which I will edit. I repeat that it is in {root}.")
+        block = {"type": "thinking", "thinking": thoughts[-1], "signature": "signed"}
+        call = "append_file", {"path": f"{root}/log.txt", "text": "a"}
+        return Reply(blocks=[block], tools=[call])
+
+    def make_agent() -> Any:
+        provider = AnthropicProvider(anthropic_client=client)
+        model = AnthropicModel("claude-opus-4-8", provider=provider, settings={"max_tokens": 1000})
+        return pydantic_ai(Agent(model, tools=[append_file]), prompt)
+
+    async with (
+        ModelServer(think) as server,
+        anthropic.AsyncAnthropic(base_url=server.base_url("anthropic"), api_key="key") as client,
+    ):
+        replayed = await check_replay(
+            lambda store: wrap(Step("fix", edits(make_agent())), store=store), job(shop)
+        )
+    assert replayed.result.output.read("log.txt") == b"a"
+    assert len(server.requests) == 2 * (1 + len(replayed.calls))
 
 
 async def test_crash_at_every_call(shop: Path, make_agent: Any) -> None:

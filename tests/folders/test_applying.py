@@ -97,6 +97,14 @@ async def test_directory_that_has_become_a_link_is_a_conflict(mixed: Path, tmp_p
     assert os.listdir(outside) == ["a"]
 
 
+async def test_link_that_becomes_a_directory_is_not_followed(shop: Path) -> None:
+    (shop / "loop").symlink_to("loop")
+    folder = await edited(
+        shop, lambda root: (root / "loop").unlink() or write(root, {"loop/a": ""})
+    )
+    assert folder.apply_to(shop) == ["loop", "loop/a"]
+
+
 def fill_disk_at(patch: pytest.MonkeyPatch, number: int) -> None:
     """Make one of the operations that need space fail."""
     counter = itertools.count()

@@ -61,7 +61,7 @@ def edit(root: str, seed: str) -> str:
     else:
         clear(path)
         if action == "link":
-            path.symlink_to(draw.choice(NAMES))
+            path.symlink_to(draw.choice([".", "readme"]))  # `git apply` fails on a loop.
         elif action == "directory":
             path.mkdir()
     return root

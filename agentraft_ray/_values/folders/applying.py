@@ -119,7 +119,7 @@ class _Transaction:
         try:
             for number, (path, entry) in numbered:
                 if entry is not None and entry.mode != DIRECTORY:
-                    self._stage(f"{self._staging}/new-{number}", f"{self._root}/{path}", entry)
+                    self._stage(f"{self._staging}/new-{number}", path, entry)
             for number, (path, entry) in reversed(numbered):
                 self._clear(f"{self._staging}/old-{number}", path, entry)
             for number, (path, entry) in numbered:
@@ -142,9 +142,15 @@ class _Transaction:
                 paths=[],
             ) from error
 
-    def _stage(self, staged: str, target: str, entry: TreeEntry) -> None:
+    def _find_old(self, path: str) -> os.stat_result | None:
+        """Return the metadata of a path, unless it is absent or lies behind a link."""
+        if any(_is_obstacle(f"{self._root}/{it}") for it in parents(path)):
+            return None
+        return lstat_or_none(f"{self._root}/{path}")
+
+    def _stage(self, staged: str, path: str, entry: TreeEntry) -> None:
         create_entry(staged, entry, is_durable=True)
-        old = lstat_or_none(target)
+        old = self._find_old(path)
         if entry.mode == LINK or old is None or not stat.S_ISREG(old.st_mode):
             return
         with contextlib.suppress(PermissionError):  # Only root can give a file away.
@@ -157,9 +163,7 @@ class _Transaction:
     def _clear(self, backup: str, path: str, entry: TreeEntry | None) -> None:
         """Remove the old entry at a path, or only back it up if a file will replace it."""
         target = f"{self._root}/{path}"
-        if any(_is_obstacle(f"{self._root}/{it}") for it in parents(path)):
-            return
-        if (old := lstat_or_none(target)) is None:
+        if (old := self._find_old(path)) is None:
             return
         if stat.S_ISDIR(old.st_mode):
             if not os.listdir(target):  # Ignored files, or new ones of the user, keep a directory.
