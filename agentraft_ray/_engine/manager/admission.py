@@ -162,9 +162,8 @@ class RunAdmitter(Generic[P]):
                     async with asyncio.timeout(self._scheduler.drain_s):
                         for request, admission in zip(requests, admissions, strict=True):
                             suspends = any(it.suspends_run for it in request.followers())
-                            assert request.task is not None
                             await self._parker.park_unconfirmed(
-                                admission.state, request.task, suspends=suspends
+                                admission.state, admission.task, suspends=suspends
                             )
             raise
         finally:

@@ -6,9 +6,11 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from cachetools import LRUCache
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.records import Payload
 from agentraft_ray.batch._planning.row_costs import input_size, task_size
 from agentraft_ray.batch._reading.input import InputRow, Inputs
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
@@ -37,6 +39,9 @@ class Rename(NamedTuple):
     unused_key: str
 
 
+_MAX_SHARED_BYTES = 512 * 1024**2
+
+
 class Settled(NamedTuple):
     """The state of a row in `SettledRows`."""
 
@@ -51,6 +56,7 @@ class PlanFile:
     def __init__(self, logs: RunLogs) -> None:
         self._cipher = logs.cipher
         self._db = sqlite3.connect("")
+        self._blobs = LRUCache[bytes, bytes](_MAX_SHARED_BYTES, getsizeof=len)
         self._db.executescript(
             "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, unstarted_key TEXT, "
             "data BLOB, arrival BLOB, size INTEGER, task_size INTEGER, deferred_key TEXT);"
@@ -58,6 +64,7 @@ class PlanFile:
             "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
             "CREATE TABLE settled (position INTEGER PRIMARY KEY, content BLOB, has_log INTEGER);"
             "CREATE TABLE missing (position INTEGER, content BLOB);"
+            "CREATE TABLE blobs (digest BLOB PRIMARY KEY, data BLOB);"
             "CREATE TABLE renames (data BLOB);"
             "CREATE TABLE edits (position INTEGER, status TEXT, generation INTEGER, is_selected);"
         )
@@ -90,7 +97,7 @@ class PlanFile:
             "SELECT position, data FROM input WHERE position IS NOT NULL ORDER BY position"
         )
         while chunk := cursor.fetchmany(CHUNK_ROWS):
-            yield {position: _decode_row(self._decrypt(data)) for position, data in chunk}
+            yield {position: self._read_row(data) for position, data in chunk}
 
     def replace_row(self, position: int, row: InputRow) -> None:
         """Replace the input for a row of the batch."""
@@ -207,9 +214,35 @@ class PlanFile:
         self._db.close()
 
     def _rows(self, found: Iterable[Sequence[bytes]]) -> Iterator[InputRow]:
-        return (_decode_row(self._decrypt(data)) for (data,) in found)
+        return (self._read_row(data) for (data,) in found)
+
+    def _read_row(self, data: bytes) -> InputRow:
+        row = _decode_row(self._decrypt(data))
+        if row.task is None or not row.task.blobs:
+            return row
+        blobs = tuple(replace(it, data=self._read_blob(it.digest)) for it in row.task.blobs)
+        return replace(row, task=replace(row.task, blobs=blobs))
+
+    def _read_blob(self, digest: bytes) -> bytes:
+        if digest not in self._blobs:
+            name = self._cipher.blob_name(digest)
+            [[data]] = self._db.execute("SELECT data FROM blobs WHERE digest = ?", (name,))
+            self._blobs[digest] = self._decrypt(data)
+        return self._blobs[digest]
+
+    def _add_blob(self, blob: Payload) -> None:
+        name = self._cipher.blob_name(blob.digest)
+        is_new = not self._db.execute("SELECT 1 FROM blobs WHERE digest = ?", (name,)).fetchall()
+        if is_new and blob.data is not None:
+            data = self._cipher.encrypt_blob("spool", b"", blob.data)
+            self._db.execute("INSERT INTO blobs VALUES (?, ?)", (name, data))
 
     def _encrypt(self, value: InputRow | Rename) -> bytes:
+        # Many rows may have the same folder, whose files are kept once, also in memory.
+        if isinstance(value, InputRow) and value.task is not None and value.task.blobs:
+            for blob in value.task.blobs:
+                self._add_blob(blob)
+            value = replace(value, task=value.task.without_blob_data())
         return self._cipher.encrypt_blob("spool", b"", msgpack.encode(value))
 
     def _decrypt(self, data: bytes) -> bytes:
