@@ -8,7 +8,7 @@ from typing import Any
 
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import Payload, RunAdmitted, TaskRecord, decode_record
-from agentraft_ray._util.identity import CHILD_RUN_ID, digest
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest, is_batch_run
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import folders_in
@@ -51,7 +51,8 @@ class RunBlobs:
 
     async def preload_result(self, task: TaskRecord | None, output: Any) -> None:
         """Read the bases of a result, so that they stay readable after the store is closed."""
-        if CHILD_RUN_ID.fullmatch(self.run_id):  # Its parent is still running.
+        # Parents and batches keep the store open, and would read one base many times.
+        if CHILD_RUN_ID.fullmatch(self.run_id) or is_batch_run(self.run_id):
             return
         digests = {blob.digest for blob in task.blobs} if task else set()
         for folder in folders_in(output):
