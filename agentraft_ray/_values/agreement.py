@@ -17,7 +17,7 @@ from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.shapes import Shape
 
-__all__ = ["ANY_ORDER", "BLANK", "Comparer", "FieldKeys", "Key", "Node", "compares_fields"]
+__all__ = ["ANY_ORDER", "BLANK", "ComparedValue", "Comparer", "FieldKeys", "Key", "compares_fields"]
 
 Key = Callable[[Any, Any], object]
 
@@ -82,7 +82,7 @@ def compares_fields(key: Key | None) -> bool:
     return key is None or isinstance(key, FieldKeys)
 
 
-class Node(msgspec.Struct, gc=False):
+class ComparedValue(msgspec.Struct, gc=False):
     """A value, split into the parts that are compared.
 
     Attributes:
@@ -94,8 +94,8 @@ class Node(msgspec.Struct, gc=False):
 
     value: Any
     key: bytes
-    fields: dict[Any, Node] | None = None
-    rows: list[Node] | None = None
+    fields: dict[Any, ComparedValue] | None = None
+    rows: list[ComparedValue] | None = None
     overrides: FieldKeys | None = None
 
     @property
@@ -116,7 +116,7 @@ class Node(msgspec.Struct, gc=False):
         return self.key if self.rows is None else "[]"
 
 
-BLANK = Node(None, b"")
+BLANK = ComparedValue(None, b"")
 """The node of an omitted field or row."""
 
 
@@ -135,7 +135,7 @@ class Comparer:
     is_typed: bool = True
     similar_classes: frozenset[str] = frozenset()
 
-    def of_output(self, output: Any, key: Key | None = None) -> Node:
+    def of_output(self, output: Any, key: Key | None = None) -> ComparedValue:
         """Return the node of an output. `key` must satisfy `compares_fields`.
 
         Raises:
@@ -144,25 +144,25 @@ class Comparer:
         """
         return self._node(output, key if isinstance(key, FieldKeys) else None, in_record=False)
 
-    def _node(self, value: Any, overrides: FieldKeys | None, *, in_record: bool) -> Node:
+    def _node(self, value: Any, overrides: FieldKeys | None, *, in_record: bool) -> ComparedValue:
         if (fields := fields_of(value)) is not None:
             return self._record(value, fields, overrides)
         arrange = sorted if overrides and overrides.ignores_order else list
         if isinstance(value, list) and value and all(fields_of(row) is not None for row in value):
             rows = [self._node(row, overrides, in_record=in_record) for row in value]
             key = _digest("rows", arrange(row.key for row in rows))
-            return Node(value, key, rows=rows, overrides=overrides)
+            return ComparedValue(value, key, rows=rows, overrides=overrides)
         if isinstance(value, (list, tuple, deque, Set)):
             items = [self._node(item, overrides, in_record=in_record).key for item in value]
             key = _digest("items", sorted(items) if isinstance(value, Set) else arrange(items))
-            return Node(value, key if items or not in_record else b"")
+            return ComparedValue(value, key if items or not in_record else b"")
         if overrides is not None and overrides.keys and value is not None:
             raise LookupError(f"keys.fields: the output has no field {min(overrides.keys)!r}")
         if in_record:
-            return Node(value, self._plain_field(value))
+            return ComparedValue(value, self._plain_field(value))
         if _is_text(value) and value not in self.similar_classes:
-            return Node(value, canonical_bytes(value.strip()))
-        return Node(value, canonical_bytes(value, self.is_typed))
+            return ComparedValue(value, canonical_bytes(value.strip()))
+        return ComparedValue(value, canonical_bytes(value, self.is_typed))
 
     def _plain_field(self, value: Any) -> bytes:
         if _is_text(value):
@@ -179,7 +179,9 @@ class Comparer:
         is_text = isinstance(written, bytes)
         return self._plain_field(written.decode(errors="surrogateescape")) if is_text else key
 
-    def _record(self, value: Any, fields: Mapping[Any, Any], overrides: FieldKeys | None) -> Node:
+    def _record(
+        self, value: Any, fields: Mapping[Any, Any], overrides: FieldKeys | None
+    ) -> ComparedValue:
         kind = _class_name(value)
         if hidden := _hidden_fields(value.__class__):
             generated = hidden - value.model_fields_set - {*(overrides.keys if overrides else ())}
@@ -202,18 +204,18 @@ class Comparer:
             if node.key
         )
         key = _digest(kind if self.is_typed else "", filled)
-        return Node(value, key, nodes, overrides=overrides)
+        return ComparedValue(value, key, nodes, overrides=overrides)
 
-    def _field(self, value: Any, key: Key | None) -> Node:
+    def _field(self, value: Any, key: Key | None) -> ComparedValue:
         if value is None or (key is None and type(value) in (str, int, float)):
-            return Node(value, self._plain_field(value))
+            return ComparedValue(value, self._plain_field(value))
         if key is None or isinstance(key, FieldKeys):
             node = self._node(value, key, in_record=True)
-            return Node(value, b"") if node.key == _BLANK_DICT else node
+            return ComparedValue(value, b"") if node.key == _BLANK_DICT else node
         if (found := key(value, self.task)) is not None:
-            return Node(value, _digest("key", canonical_bytes(found, is_typed=True)))
+            return ComparedValue(value, _digest("key", canonical_bytes(found, is_typed=True)))
         is_blank = isinstance(value, str) and not value.strip()
-        return Node(value, b"" if is_blank else canonical_bytes(value, self.is_typed))
+        return ComparedValue(value, b"" if is_blank else canonical_bytes(value, self.is_typed))
 
 
 def _is_text(value: object) -> bool:

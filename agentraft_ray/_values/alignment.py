@@ -6,11 +6,11 @@ from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 
-from agentraft_ray._values.agreement import Node
+from agentraft_ray._values.agreement import ComparedValue
 
 __all__ = ["align"]
 
-Row = dict[int, Node]
+Row = dict[int, ComparedValue]
 """The versions of one record, by the number of their list."""
 
 _Cell = tuple[tuple[object, ...], bytes]
@@ -21,7 +21,7 @@ _NEIGHBOURS = 4
 _MIN_SHARED = 1 / 3
 
 
-def align(lists: Sequence[Sequence[Node]]) -> list[Row]:
+def align(lists: Sequence[Sequence[ComparedValue]]) -> list[Row]:
     """Group the records that stand for the same row, in the order of the first list.
 
     Equal records are paired first, and then those with the most equal fields. A record without a
@@ -43,7 +43,7 @@ def align(lists: Sequence[Sequence[Node]]) -> list[Row]:
     return rows
 
 
-def _equal_pairs(records: Sequence[Node], rows: Sequence[Row]) -> dict[int, int]:
+def _equal_pairs(records: Sequence[ComparedValue], rows: Sequence[Row]) -> dict[int, int]:
     """Return the index of a row for each record that equals one of the row's versions."""
     places: dict[bytes, deque[int]] = defaultdict(deque)
     for at, row in enumerate(rows):
@@ -61,7 +61,7 @@ def _equal_pairs(records: Sequence[Node], rows: Sequence[Row]) -> dict[int, int]
 
 
 def _similar_pairs(
-    records: Sequence[Node], rows: Sequence[Row], paired: dict[int, int]
+    records: Sequence[ComparedValue], rows: Sequence[Row], paired: dict[int, int]
 ) -> dict[int, int]:
     """Pair the records and rows that are not in `paired`, the most similar first."""
     if len(paired) in (len(records), len(rows)):
@@ -96,7 +96,7 @@ def _similar_pairs(
     return partners
 
 
-def _cells(node: Node, column: tuple[object, ...] = ()) -> Iterator[_Cell]:
+def _cells(node: ComparedValue, column: tuple[object, ...] = ()) -> Iterator[_Cell]:
     """Yield the column and key of each filled field within a node."""
     if node.fields is not None:
         for name, field in node.fields.items():

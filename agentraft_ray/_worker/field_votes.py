@@ -16,7 +16,7 @@ from agentraft_ray._protocol.plan import Stage
 from agentraft_ray._protocol.records import FieldTally, abbreviate
 from agentraft_ray._protocol.votes import count_stage
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.agreement import BLANK, Comparer, Node
+from agentraft_ray._values.agreement import BLANK, ComparedValue, Comparer
 from agentraft_ray._values.alignment import align
 from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray._values.content import fields_of
@@ -32,7 +32,7 @@ __all__ = ["Ballots", "count_fields"]
 _MAX_TALLIES = 100  # Every verdict on the output repeats them.
 _MAX_PROBLEM_CHARS = 500
 
-_Votes = dict[int, Node]
+_Votes = dict[int, ComparedValue]
 """The versions of one value, by the number of their sample in ascending order."""
 
 
@@ -85,7 +85,7 @@ def _count(
         # Any field on which the voters differ may be the cause, so require unanimity.
         merger = _Merger(Ballots(Stage(0, ("",) * len(samples), len(votes)), samples))
         merged = merger.merge(votes, _Place())
-    if isinstance(merged, Node):  # The outputs have nothing in common.
+    if isinstance(merged, ComparedValue):  # The outputs have nothing in common.
         return FieldCount(problem=problem)
     draft = Draft(merger.build(merged, keeps_classes=False), tuple(merger.disputes))
     texts = [column for column, share in merger.texts.items() if 2 * share > 1]
@@ -128,7 +128,7 @@ class _Merged:
     """A record or list whose parts come from several versions."""
 
     votes: _Votes
-    parts: dict[Any, Node | _Merged]
+    parts: dict[Any, ComparedValue | _Merged]
 
 
 class _Merger:
@@ -163,15 +163,17 @@ class _Merger:
         self.wanted = max(self.wanted, wanted)
         return winner
 
-    def _agreed_shape(self, votes: _Votes) -> Node | None:
+    def _agreed_shape(self, votes: _Votes) -> ComparedValue | None:
         winner = self._winner({number: node.shape for number, node in votes.items()})
         return None if winner is None else votes[winner]
 
-    def merge(self, votes: _Votes, place: _Place) -> Node | _Merged:
+    def merge(self, votes: _Votes, place: _Place) -> ComparedValue | _Merged:
         """Return the agreed value, with one voter's value in the place of each dispute."""
         return self._merge_as(self._agreed_shape(votes), votes, place)
 
-    def _merge_as(self, agreed: Node | None, votes: _Votes, place: _Place) -> Node | _Merged:
+    def _merge_as(
+        self, agreed: ComparedValue | None, votes: _Votes, place: _Place
+    ) -> ComparedValue | _Merged:
         if agreed is None:
             return self._dispute(votes, place)
         # A voter that lacks a record has no vote on the record's fields.
@@ -205,7 +207,7 @@ class _Merger:
             winner = self._winner(orders)
         return None if winner is None or orders[winner] else rows
 
-    def _merge_rows(self, votes: _Votes, place: _Place) -> Node | _Merged:
+    def _merge_rows(self, votes: _Votes, place: _Place) -> ComparedValue | _Merged:
         if (rows := self._align_in_agreed_order(votes)) is None:
             return self._dispute(votes, place)
         lists = {number: node.rows or [] for number, node in votes.items()}
@@ -216,14 +218,14 @@ class _Merger:
         is_enough = {number: len(items) <= kept for number, items in lists.items()}
         if (winner := self._winner(is_enough)) is None or not is_enough[winner]:
             shapes = [None if shape is BLANK else shape for shape in shapes]
-        parts: dict[int, Node | _Merged] = {}
+        parts: dict[int, ComparedValue | _Merged] = {}
         for shape, row in zip(shapes, rows, strict=True):
             part = self._merge_as(shape, row, place.row(len(parts), len(rows)))
             if part is not BLANK:
                 parts[len(parts)] = part
         return _Merged(votes, parts)
 
-    def _dispute(self, votes: _Votes, place: _Place) -> Node:
+    def _dispute(self, votes: _Votes, place: _Place) -> ComparedValue:
         groups = _groups(votes)
         nodes = [votes[group[0]] for group in groups]
         voters = self._tally(place, groups, is_agreed=False)
@@ -241,9 +243,9 @@ class _Merger:
         self._tallies.append(FieldTally(abbreviate(path_text(place.path)), voters, is_agreed))
         return voters
 
-    def build(self, merged: Node | _Merged, *, keeps_classes: bool) -> Any:
+    def build(self, merged: ComparedValue | _Merged, *, keeps_classes: bool) -> Any:
         """Return an unvalidated merged value. Without `keeps_classes`, merged records are dicts."""
-        if isinstance(merged, Node):
+        if isinstance(merged, ComparedValue):
             return merged.value
         parts = {
             name: self.build(part, keeps_classes=keeps_classes)

@@ -38,7 +38,7 @@ from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._visit import FOLDER
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["InputsWriter", "NodeCall", "NodeInputs", "NodeResult", "NodeSpec"]
+__all__ = ["InputsWriter", "NodeCall", "NodeInputs", "NodeSpec", "VisitResult"]
 
 # Smaller inputs stay in the child's own log, which saves a record in the parent's log.
 _MAX_LOGGED_BYTES = 4_096
@@ -73,7 +73,7 @@ class NodeSpec(NamedTuple):
     before_draft: CopyState | None = None
 
 
-class NodeResult(NamedTuple):
+class VisitResult(NamedTuple):
     """The verified output of a visit.
 
     Attributes:
@@ -139,14 +139,14 @@ class NodeCall(ChildCall):
         """Whether the graph has a working copy, which receives the node's committed edits."""
         return self.execution.files is not None
 
-    async def result(self) -> NodeResult:
+    async def result(self) -> VisitResult:
         """Return the node's output, or raise CallFailed. A blame has the cause OutputRejected."""
         self.covers_effect = False
         output = await super().result()
         source = self._source
         info = source.child if source else self.details and self.details.child
         run_id = source.name if source else self.spec.name
-        return NodeResult(output, run_id, has_run_again=bool(info and info.generation))
+        return VisitResult(output, run_id, has_run_again=bool(info and info.generation))
 
     async def produce(self) -> CallOutcome:
         """Encode the node's inputs, and run or reuse its child run."""

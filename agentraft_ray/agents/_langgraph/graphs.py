@@ -44,7 +44,7 @@ from agentraft_ray.agents._langgraph.values import (
     with_ids,
     with_stable_ids,
 )
-from agentraft_ray.agents._langgraph.visits import Draft, Place
+from agentraft_ray.agents._langgraph.visits import DraftResult, NodePlace
 from agentraft_ray.agents._recorded.calls import invoke, label
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 
@@ -244,7 +244,7 @@ class _Invocation:
     scope: Scope
     channels: Mapping[str, Any]
     breakpoints: Mapping[str, Any]
-    place: Place | None
+    place: NodePlace | None
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
     started: dict[str, int] = dataclasses.field(default_factory=dict)
 
@@ -331,9 +331,9 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 if checked.acts or visits.has_started_here(scope):
                     files = await visits.snapshot_files()
                     try:
-                        draft = Draft(await run_here(), files)
+                        draft = DraftResult(await run_here(), files)
                     except ParentCommand as raised:  # It must not bypass the check.
-                        draft = Draft(with_message_ids(as_returned(raised, config)), files)
+                        draft = DraftResult(with_message_ids(as_returned(raised, config)), files)
                 visit = invocation.scope.child(b"visit", *identity)
                 output = with_message_ids(await visits.verify(place, visit, state, config, draft))
                 scope.is_generated |= visit.is_generated

@@ -18,7 +18,7 @@ from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.workdirs import NEUTRAL
 from agentraft_ray._values.folders.relocation import relocate_encoded
 from agentraft_ray._values.folders.value import Folder
-from agentraft_ray._worker.effects.node_call import NodeInputs, NodeResult, NodeSpec
+from agentraft_ray._worker.effects.node_call import NodeInputs, NodeSpec, VisitResult
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.agents._langgraph.updates import GeneratedValues, as_node_result, as_update
@@ -28,7 +28,7 @@ from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodab
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._visit import FOLDER, STATE, Visit
 
-__all__ = ["CheckedNode", "Draft", "NodeArguments", "Place", "Visits"]
+__all__ = ["CheckedNode", "DraftResult", "NodeArguments", "NodePlace", "Visits"]
 
 _METADATA = ("langgraph_step", "langgraph_path", "langgraph_triggers")
 _MAX_LISTED_NAMES = 20
@@ -50,7 +50,7 @@ class CheckedNode(NamedTuple):
     is_root: bool
 
 
-class Draft(NamedTuple):
+class DraftResult(NamedTuple):
     """The result of a node that has run in the graph's step, and the files before that."""
 
     result: Any
@@ -64,7 +64,7 @@ class NodeArguments(msgspec.Struct, frozen=True, array_like=True):
         step: The name of the graph's step.
         metadata: The encoded part of the node's config that describes its place in the graph.
         outputs: The encoded outputs of the steps before the graph, if its options may read them.
-        draft: The encoded update of a `Draft`, or None.
+        draft: The encoded update of a `DraftResult`, or None.
     """
 
     step: str
@@ -73,7 +73,7 @@ class NodeArguments(msgspec.Struct, frozen=True, array_like=True):
     draft: bytes | None
 
 
-class Place(NamedTuple):
+class NodePlace(NamedTuple):
     """One visit of a node.
 
     Attributes:
@@ -86,7 +86,7 @@ class Place(NamedTuple):
     name: str = ""
     trail: tuple[tuple[int, str], ...] = ()
 
-    def precedes(self, other: Place) -> bool:
+    def precedes(self, other: NodePlace) -> bool:
         """Return True if `other` may have seen this visit's update. Timing plays no part."""
         for own, others in zip(self.trail, other.trail, strict=False):
             if own != others:
@@ -114,29 +114,29 @@ class Visits:
     def __init__(
         self, run: AgentRun, nodes: Mapping[str, CheckedNode], *, needs_outputs: bool
     ) -> None:
-        self.graphs = {run.root: Place()}
+        self.graphs = {run.root: NodePlace()}
         self.generated = GeneratedValues()
         self._run = run
         self._nodes = nodes
         self._needs_outputs = needs_outputs
         self._supersteps: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
-        self._verified: list[Place] = []
-        self._repaired: dict[Place, bytes] = {}  # The digest of each new update.
+        self._verified: list[NodePlace] = []
+        self._repaired: dict[NodePlace, bytes] = {}  # The digest of each new update.
 
-    def enter(self, graph: Place, node: str, superstep: int, path: Any) -> Place:
+    def enter(self, graph: NodePlace, node: str, superstep: int, path: Any) -> NodePlace:
         """Return the place of a node that starts. The tasks of one `Send` round share a number."""
         supersteps = self._supersteps[graph.name, node]
         supersteps.add(superstep)
         index = f"[{path[1]}]" if isinstance(path[1], int) else ""
         visit = f"{node}#{len(supersteps)}{index}"
         name = f"{graph.name}/{visit}" if graph.name else visit
-        return Place(graph.inner_key(node), name, (*graph.trail, (superstep, visit)))
+        return NodePlace(graph.inner_key(node), name, (*graph.trail, (superstep, visit)))
 
-    def find_node(self, place: Place) -> CheckedNode | None:
+    def find_node(self, place: NodePlace) -> CheckedNode | None:
         """Return the node at a place if it is checked."""
         return self._nodes.get(place.key)
 
-    def without_limits(self, graph: Place, nodes: dict[str, Any]) -> dict[str, Any]:
+    def without_limits(self, graph: NodePlace, nodes: dict[str, Any]) -> dict[str, Any]:
         """Return a graph's nodes without the retry policies and timeouts of their child runs."""
         limited = {}
         for name, node in nodes.items():
@@ -145,7 +145,7 @@ class Visits:
                 limited[name] = node.copy({"retry_policy": None, "timeout": None})
         return nodes | limited
 
-    def list_repairs(self, place: Place) -> list[bytes]:
+    def list_repairs(self, place: NodePlace) -> list[bytes]:
         """Return the digests of the earlier updates that were repaired.
 
         They are part of a node's identity, so that it is not replayed after its input has changed.
@@ -171,7 +171,12 @@ class Visits:
         return None if files is None else await self._run.journal.host.run(files.snapshot())
 
     async def verify(
-        self, place: Place, scope: Scope, state: Any, config: RunnableConfig, draft: Draft | None
+        self,
+        place: NodePlace,
+        scope: Scope,
+        state: Any,
+        config: RunnableConfig,
+        draft: DraftResult | None,
     ) -> Any:
         """Return a visit's verified result. Without a `draft`, the child run calls the node."""
         journal = self._run.journal
@@ -191,7 +196,7 @@ class Visits:
             find_blamed=lambda name: find_latest_visit(name, self._list_earlier(place)),
         )
         try:
-            result: NodeResult = await journal.visit(scope, spec)
+            result: VisitResult = await journal.visit(scope, spec)
         except CallFailed as failure:
             await self._end_attempt(place, node, failure)
             raise
@@ -206,7 +211,7 @@ class Visits:
 
     def _encode(
         self,
-        place: Place,
+        place: NodePlace,
         state: Any,
         config: RunnableConfig,
         drafted: Any,
@@ -255,11 +260,11 @@ class Visits:
         requests = (call.arguments.data for call in calls if call and call.arguments)
         return any(notice.encode() in request for request in requests if request)
 
-    def _list_earlier(self, place: Place) -> list[str]:
+    def _list_earlier(self, place: NodePlace) -> list[str]:
         earlier = [other for other in self._verified if other.precedes(place)]
         return [label(other.name) for other in sorted(earlier, key=lambda other: other.trail)]
 
-    async def _end_attempt(self, place: Place, node: CheckedNode, failure: CallFailed) -> None:
+    async def _end_attempt(self, place: NodePlace, node: CheckedNode, failure: CallFailed) -> None:
         """End the step for a visit that has failed, unless the graph has a handler for that.
 
         The error is not raised in the graph, whose retry policies would request the visit again.
@@ -270,7 +275,7 @@ class Visits:
         if not node.has_handler:
             await fail(self._run.journal, failure)
 
-    async def _blame(self, accuser: Place, finding: OutputRejected) -> NoReturn:
+    async def _blame(self, accuser: NodePlace, finding: OutputRejected) -> NoReturn:
         run = self._run
         earlier = self._list_earlier(accuser)
         blamed = find_latest_visit(finding.blame or "", earlier)

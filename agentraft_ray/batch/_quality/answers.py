@@ -14,7 +14,7 @@ from typing import Any, Union, get_args, get_origin
 
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
-from agentraft_ray._values.agreement import BLANK, Comparer, Key, Node, compares_fields
+from agentraft_ray._values.agreement import BLANK, ComparedValue, Comparer, Key, compares_fields
 from agentraft_ray._values.alignment import align
 from agentraft_ray._values.classes import fold_text
 from agentraft_ray._values.codec import output_as_json
@@ -257,7 +257,7 @@ def _is_free_text(value: Any) -> bool:
 
 
 def _differences(
-    found: Node, expected: Node, column: tuple[Any, ...]
+    found: ComparedValue, expected: ComparedValue, column: tuple[Any, ...]
 ) -> Iterator[tuple[tuple[Any, ...], Any]]:
     """Yield the path and the expected value of each field that differs."""
     if found.key == expected.key:
