@@ -23,7 +23,7 @@ def test_each_hook_runs_once_with_the_finished_module(
     after_import(hooks)
     after_import(hooks)  # Other instrumentation may watch the same module.
     assert not seen
-    assert type(importlib.import_module("late_sdk").__loader__) is SourceFileLoader
+    assert isinstance(importlib.import_module("late_sdk").__loader__, SourceFileLoader)
     after_import(hooks)
     del sys.modules["late_sdk"]
     assert seen == [3, 3, 3]
