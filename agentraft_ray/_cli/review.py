@@ -564,8 +564,9 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
     waits = [wait for wait in waits if choice in wait.decisions] or waits
     waits = [wait for wait in waits if wait.run_id == item] or waits
     first = waits[0]
-    # The parent does not show the outputs of its child runs, so they are approved by their own id.
-    if len(waits) == 1 and (first.run_id == item or choice in (None, "answer", "release")):
+    # A parent shows the outputs of its checked nodes, but not those of other child runs.
+    is_shown = first.run_id == item or first.node
+    if len(waits) == 1 and (is_shown or choice in (None, "answer", "release")):
         return item_id(first)
     listed = "".join(f"\n  {item_id(wait)}  {wait.cause}:{_name_step(wait)}" for wait in waits)
     raise click.UsageError(

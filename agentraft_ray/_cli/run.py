@@ -481,5 +481,7 @@ def _print_result(printer: Printer, result: RunResult) -> None:
     if result.status in ("failed", "cancelled"):
         printer.note(f"To retry from the failed step: agentraft retry {name}{store}")
     for kind in sorted({wait.cause or wait.kind for wait in result.waits} & _DECISIONS.keys()):
-        commands = [*_DECISIONS[kind].format(name).split("; "), f"agentraft resume {name}"]
+        wait = next(it for it in result.waits if (it.cause or it.kind) == kind)
+        waiting = wait.children[-1][0] if wait.children else name
+        commands = [*_DECISIONS[kind].format(waiting).split("; "), f"agentraft resume {name}"]
         printer.note("to resume: " + "; ".join(command + store for command in commands))

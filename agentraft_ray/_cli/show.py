@@ -263,9 +263,10 @@ async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool)
             if step.status == "committed" or step.name in proposed
         ]
         report.outputs = {name: await client.output(run_id, name) for name in names}
+        reviewed = {wait.run_id for wait in view.child_waits if wait.about == "output"}
         for step in view.steps_shown:
             for node in step.nodes[:_PAGE]:
-                if node.status == "committed":
+                if node.status == "committed" or node.run_id in reviewed:
                     name = f"{step.name}/{node.name}"
                     update = await client.output(node.run_id, node_key(node.name))
                     report.outputs[name] = replace(update, step=name)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import configparser
 import json
 import os
+import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from agentraft_ray._folders.dependencies import find_dependencies
 from agentraft_ray._values.folders.entries import LINK, TreeEntry, is_file
@@ -28,6 +29,18 @@ _RUNNER_MODULES = frozenset(
 )
 # Projects use these names themselves, and no runner imports the standard library's modules.
 _HARMLESS_MODULES = frozenset({"test", "this", "antigravity"})
+
+
+def as_relative_patterns(patterns: Sequence[str], original: Path) -> list[str]:
+    """Return patterns in which "./" and the path of the captured directory mean its top."""
+    top = re.compile(rf"^(!?)(?:\.|{re.escape(str(original))})/")
+    return [top.sub(r"\1/", pattern) for pattern in patterns]
+
+
+def protects_any_file(folder: Folder, patterns: Sequence[str]) -> bool:
+    """Return False if no pattern matches a file, which suggests a misspelled path."""
+    protecting, _ = _split(patterns)
+    return not protecting or bool(matching_paths(protecting, folder.paths()))
 
 
 def find_protected_changes(

@@ -102,6 +102,11 @@ class Scanner:
         """Return the ignored paths that have changed between two scans, without caches."""
         return sorted(set(self._ignored_changes[before.ignored_count : after.ignored_count]))
 
+    def list_ignored_files(self, sizes_bytes: set[int]) -> list[str]:
+        """Return the ignored files that had one of these sizes at the latest scan."""
+        stamps = ((path, self._stamps[path]) for path in sorted(self._ignored))
+        return [path for path, it in stamps if stat.S_ISREG(it[_MODE]) and it[_SIZE] in sizes_bytes]
+
     def _absolute(self, paths: list[str]) -> list[str]:
         return [f"{self._root}/{path}" for path in paths]
 

@@ -53,7 +53,7 @@ async def sending_back(
     verdict = VerificationResult.fail(ErrorType.GOAL_DRIFT, blame=name)
     for run, accuser in await _accusers(logs, state, wait):
         target = resolve_blame(run, accuser, verdict)
-        if target.step < 0 or target.child:
+        if target.step < 0 or target.child or target.is_outside:
             continue
         check_removed_notes(run, target.step, command)
         rollback_count = run.history(accuser).rollback_count

@@ -178,9 +178,7 @@ async def test_paid_call_or_effect_stores_its_ignored_files(shop: Path, kind: st
     assert ((await across_a_question(agent, shop)).read("log.txt"), len(ran)) == (b"paid", 1)
 
 
-async def test_effect_with_large_ignored_files_is_reported_and_not_repeated(
-    shop: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_effect_with_large_ignored_files_asks_and_is_not_repeated(shop: Path) -> None:
     ran = []
 
     def agent(ctx: StepContext) -> None:
@@ -188,9 +186,15 @@ async def test_effect_with_large_ignored_files_is_reported_and_not_repeated(
         ctx.once("download", lambda: ran.append(write(ctx.workdir, files)))
         ctx.ask("Go on?")
 
-    await across_a_question(agent, shop, limits=Limits(max_payload_bytes=100_000))
+    limits = Limits(max_payload_bytes=100_000)
+    async with wrap(Step("fix", edits(agent)), store="memory", limits=limits) as coordinator:
+        await coordinator.run(job(shop))
+        await coordinator.answer("job", "yes")
+        [reason] = (await coordinator.resume("job")).waiting_for
+        assert "too large to record" in reason
+        await coordinator.answer("job", "continue")
+        assert (await coordinator.resume("job")).output.read("log.txt") == b"x"
     assert len(ran) == 1
-    assert "lacks the ignored files that 'download' has written" in caplog.text
 
 
 def second_try(output: Folder) -> bool:

@@ -314,3 +314,33 @@ async def test_an_ordinary_install_of_the_project_is_not_tested(home: Path, sand
     write(make_environment(home / "venv"), installed)
     check = CommandVerifier([home / "venv/bin/python", "check.py"], sandbox=sandbox)
     assert "gave 6" in await hint_for(repo, check, {"src/calc.py": WORSE})
+
+
+@pytest.mark.parametrize("pattern", ["./tests/", "{repo}/tests"])
+async def test_protect_accepts_a_path_as_a_shell_would(repo: Path, pattern: str) -> None:
+    write(repo, {"tests/test_calc.py": TEST})
+    check = CommandVerifier(["true"], protect=[pattern.format(repo=repo)], sandbox=False)
+    assert "must not change" in await hint_for(repo, check, {"tests/test_calc.py": "pass\n"})
+
+
+async def test_protect_that_matches_no_file_passes_nothing(repo: Path) -> None:
+    write(repo, {"tests/test_calc.py": TEST})
+    check = CommandVerifier(["true"], protect=["test/"], sandbox=False)
+    gutted = writes({"tests/test_calc.py": "pass\n"})
+    result = await run(repo, Step("fix", gutted, verifier=check))
+    assert not result.success
+    assert "protect must match at least one file" in result.error
+
+
+async def test_file_that_moves_to_an_ignored_path_is_not_lost(repo: Path) -> None:
+    write(repo, {".gitignore": "build/\n"})
+    hints = []
+
+    def tidy(ctx) -> None:
+        hints.append(ctx.hint)
+        (directory := ctx.workdir / ("lib" if ctx.hint else "build")).mkdir()
+        (ctx.workdir / "calc.py").rename(directory / "calc.py")
+
+    result = await run(repo, Step("tidy", edits(tidy)))
+    assert "'calc.py' must not move to the ignored path 'build/calc.py'" in hints[1]
+    assert result.output.read("lib/calc.py").decode() == BUGGY

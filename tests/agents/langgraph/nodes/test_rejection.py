@@ -125,3 +125,11 @@ async def test_equal_nodes_of_two_pipelines_have_their_own_breakers(model):
             [node] = (await coordinator.run(Task("Do it"))).steps[0].nodes
             scopes.add((await coordinator.client.logs.fold(node.run_id)).breaker_scope(0))
     assert scopes == {"first/graph/a", "second/graph/a"}
+
+
+async def test_check_with_an_unknown_parameter_fails_before_the_first_node(model):
+    def misspelled(output, stat) -> bool:
+        return True
+
+    assert_failed(await run(model.chain(), {"c": misspelled}), "node 'c'", "stat")
+    assert not model.calls

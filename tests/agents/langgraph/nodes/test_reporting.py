@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import pickle
+from functools import partial
 
 import pytest
 
@@ -106,17 +107,35 @@ async def test_inbox_lists_a_node_under_its_pipeline(model):
     ]
 
 
-async def test_show_lists_the_visits_and_their_transcripts(model, tmp_path, monkeypatch, capsys):
+@pytest.fixture
+def command(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a command on the test's embedded store, and returns its text."""
     monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path))
 
-    def call(arguments):
-        with pytest.raises(SystemExit, match="0"):
-            main(arguments)
+    def call(arguments, code):
+        with pytest.raises(SystemExit, match=str(code)):
+            main(list(arguments))
 
-    async def show(*options):
-        await asyncio.to_thread(call, ["show", "r", *options])
-        return " ".join(capsys.readouterr().out.split())
+    async def run_command(*arguments, code=0):
+        await asyncio.to_thread(call, arguments, code)
+        return " ".join("".join(capsys.readouterr()).split())
 
+    return run_command
+
+
+async def test_node_is_reviewed_under_the_id_of_its_graph(model, command):
+    step = graph_step(model.chain(), {"a": None, "b": Node(needs_approval=True)})
+    async with wrap(step, store="embedded") as coordinator:
+        await coordinator.run(Task("Do it", id="r"))
+        assert "--- graph/b#1 (proposed" in await command("show", "r", "--outputs")
+        refusal = await command("review", "r", "reject", "--blame", "a", "--note", "x", code=1)
+        assert "blame must name an earlier step" in refusal
+        await command("review", "r", "accept")
+        assert (await coordinator.resume("r")).success
+
+
+async def test_show_lists_the_visits_and_their_transcripts(model, command):
+    show = partial(command, "show", "r")
     async with wrap(blamed_graph(model), store="embedded") as coordinator:
         await coordinator.run(Task("Do it", id="r"))
         summary = await show("--outputs", "--log")
