@@ -72,7 +72,7 @@ def apply_result(printer: Printer, result: RunResult, directory: Path) -> int:
     try:
         written = result.output.apply_to(directory)
     except (FolderConflict, OSError) as error:
-        printer.note(f"{error}\nTo save the changes: agentraft show {result.run_id} --diff")
+        printer.note(f"{error}\nTo see the changes: agentraft show {result.run_id} --diff")
         return FAILED
     printer.note(f"{format_count(len(written), 'file')} changed in {directory}")
     return OK
@@ -82,7 +82,9 @@ async def read_diff(client: Client, run_id: str, step: str | None) -> str:
     """Return the diff of a step's folder, or by default that of the run's latest folder."""
     from agentraft_ray.client._outputs import latest_folder  # noqa: PLC0415 - slow import
 
-    folder = await latest_folder(client.logs, run_id, step)
+    nodes = [it for it in await client.waits(run_id) if it.node and step in (None, it.node)]
+    folder = await latest_folder(client.logs, nodes[0].run_id) if nodes else None
+    folder = folder or await latest_folder(client.logs, run_id, step)
     if folder is None:
         owner = f"run {run_id}" if step is None else f"step {step!r}"
         raise click.UsageError(f"--diff needs a Folder, but {owner} has not returned one.")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import configparser
 import json
 import os
-import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
 from agentraft_ray._folders.dependencies import find_dependencies
 from agentraft_ray._values.folders.entries import LINK, TreeEntry, is_file
@@ -29,12 +28,6 @@ _RUNNER_MODULES = frozenset(
 )
 # Projects use these names themselves, and no runner imports the standard library's modules.
 _HARMLESS_MODULES = frozenset({"test", "this", "antigravity"})
-
-
-def as_relative_patterns(patterns: Sequence[str], original: Path) -> list[str]:
-    """Return patterns in which "./" and the path of the captured directory mean its top."""
-    top = re.compile(rf"^(!?)(?:\.|{re.escape(str(original))})/")
-    return [top.sub(r"\1/", pattern) for pattern in patterns]
 
 
 def protects_any_file(folder: Folder, patterns: Sequence[str]) -> bool:

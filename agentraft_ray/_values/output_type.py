@@ -157,6 +157,14 @@ class OutputType:
             check_constraints(value)
         return value
 
+    def find_edit_problem(self, value: Any, original: Any) -> str:
+        """Return why an edit is invalid although the annotation accepts it, or "".
+
+        The annotation of a checked node's function accepts any update.
+        """
+        find_problem = getattr(self._fn, "find_edit_problem", None)
+        return "" if find_problem is None else str(find_problem(value, original))
+
     def assign(
         self, value: Any, subject: str, originals: Sequence[Any] = (), *, is_json: bool = True
     ) -> Any:

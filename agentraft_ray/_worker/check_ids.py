@@ -108,7 +108,7 @@ def check_names(step: Step, general: Verifier) -> tuple[str, ...]:
     names = [it.name for it in leaves if not it.is_judge and it.identity != default]
     for key, node in step._nodes.items():
         [inner] = node.block
-        approvals = ["the approval"] if inner.needs_approval or inner.approve_before else []
+        approvals = ["approval"] if inner.needs_approval or inner.approve_before else []
         names += [f"{name} of node {key}" for name in (*check_names(inner, general), *approvals)]
     return tuple(sorted(names))
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal, NoReturn, overload
+from typing import Any, Literal, NoReturn, cast, overload
 
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.running_step import has_event_loop, running_step
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.journal.scopes import agent_step
+from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 
 __all__ = [
@@ -31,7 +32,7 @@ def current_step(*, sync: Literal[False] = False) -> StepContext: ...
 @overload
 def current_step(*, sync: Literal[True]) -> SyncStepContext: ...
 def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
-    """Return the context of the step whose agent is running.
+    """Return the context of the step whose agent, or function inside `edits`, is running.
 
     Tools call this function, because frameworks do not pass the context to them.
 
@@ -48,7 +49,7 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
         RuntimeError: `sync` is set, but the calling code runs on an event loop, which it must not
             block.
     """
-    step = agent_step.get()
+    step = agent_step.get() or _find_editing_step()
     if step is None:
         raise LookupError("current_step() must be called from an agent that runs as a step")
     if sync and has_event_loop():
@@ -74,6 +75,13 @@ class _Unpicklable:
             f"{self._description} cannot be serialized for another process. Define its pipeline "
             "in a module that each worker can import."
         )
+
+
+def _find_editing_step() -> StepContext | None:
+    """Return the context of a plain function inside `edits`, which may share an agent's tools."""
+    step = running_step.get()
+    is_editing = isinstance(step, StepContext) and step.host and journal_of(step).execution.files
+    return cast("StepContext", step) if is_editing else None
 
 
 def step_function(

@@ -165,7 +165,12 @@ def _find_source(ctx: StepContext, source: str) -> Folder:
             f"step {ctx.step_name!r} needs a Folder among its inputs or earlier outputs, got none. "
             'Write Task(goal, {"repo": Folder("path/to/it")}).'
         )
-    candidates = found.get(source, []) if source else [it for each in found.values() for it in each]
+    if source and source not in found:
+        raise NonRetryableError(
+            f"source must name an input or earlier step with a Folder, got {source!r}. Valid "
+            f"names: {', '.join(found)}."
+        )
+    candidates = found[source] if source else [it for each in found.values() for it in each]
     for folder in reversed(candidates):
         if all(contains_edits(folder, other) for other in candidates):
             return folder

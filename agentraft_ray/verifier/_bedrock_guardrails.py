@@ -185,7 +185,7 @@ class BedrockGuardrailsVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         if is_empty(request.output):
             return VerificationResult.ok(
                 reasoning="the output is empty, which the step allows", verifier=self.name

@@ -198,7 +198,7 @@ class DecisionVerifier(ThresholdVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         started = time.perf_counter()
         spending = request.spending.part()
         asked: _Request | VerificationResult = await in_thread(self._build_request, request)

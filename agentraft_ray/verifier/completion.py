@@ -125,7 +125,7 @@ class CompletionVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Reject the output if the report or the trace shows unfinished work."""
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         problem = next(_problems(parse_if_json(request.output), request.calls), None)
         if problem is None:
             return VerificationResult.ok(verifier=self.name)

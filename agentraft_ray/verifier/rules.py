@@ -554,7 +554,7 @@ class RulesVerifier(Verifier):
         if not has_content and (
             request.is_unexpectedly_empty or (is_text and is_no_value(output, request))
         ):
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         found = (
             detect_failure(request)
             if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float)))

@@ -180,7 +180,7 @@ def sparse(root: Path) -> None:
         (lambda root: write(root, dict.fromkeys("abcdefghi", "")), "at most 10 entries"),
         (lambda root: write(root, {"big": os.urandom(200_000)}), "The largest are ['big']"),
         (shutil.rmtree, "must not be deleted"),
-        (lambda root: None, "empty"),
+        (lambda root: None, "No file has changed"),
     ],
 )
 @pytest.mark.parametrize("in_call", [False, True])

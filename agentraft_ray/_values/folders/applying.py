@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import functools
 import os
 import stat
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from agentraft_ray._values.folders.changes import PathChange
 from agentraft_ray._values.folders.entries import (
@@ -23,6 +24,7 @@ from agentraft_ray._values.folders.entries import (
     lstat_or_none,
     mode_of,
     parents,
+    plain_digest,
     read_entry,
     remove_tree,
 )
@@ -33,16 +35,32 @@ _MAX_NAMED_PATHS = 20
 
 def apply_changes(root: str, changes: Mapping[str, PathChange]) -> Changes:
     """Write the changes that a directory lacks, and return them. See `Folder.apply_to`."""
-    due = _find_due(root, changes)
-    if not due:
-        return due
-    try:
-        _Transaction(root).run(due)
-    except OSError as error:
-        raise OSError(
-            error.errno, f"Nothing was changed in {root}: {error.strerror}", error.filename
-        ) from error
+    prefix = f".agentraft-apply-{plain_digest([*map(os.fsencode, changes)]).hex()[:8]}-"
+    with _locked(root):
+        due = _find_due(root, changes)
+        try:
+            if due:
+                _Transaction(root, prefix).run(due)
+        except OSError as error:
+            raise OSError(
+                error.errno, f"Nothing was changed in {root}: {error.strerror}", error.filename
+            ) from error
+        for name in os.listdir(root):  # A killed call has left its staging directory.
+            if name.startswith(prefix):
+                remove_tree(f"{root}/{name}")
     return due
+
+
+@contextlib.contextmanager
+def _locked(root: str) -> Iterator[None]:
+    """Let calls on one directory take turns, if its file system has locks."""
+    descriptor = os.open(root, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def _find_due(root: str, changes: Mapping[str, PathChange]) -> Changes:
@@ -109,9 +127,9 @@ class _Transaction:
     The files are then renamed into place, and the old ones stay in staging until the end.
     """
 
-    def __init__(self, root: str) -> None:
+    def __init__(self, root: str, prefix: str) -> None:
         self._root = root
-        self._staging = tempfile.mkdtemp(prefix=".agentraft-apply-", dir=root)
+        self._staging = tempfile.mkdtemp(prefix=prefix, dir=root)
         self._undo: list[Callable[[], object]] = []
 
     def run(self, due: Changes) -> None:

@@ -119,7 +119,10 @@ class Base:
     def stored_reference(self) -> Reference:
         """Return the reference under which the value that is being encoded stores this base."""
         keeper = current_keeper.get()
-        return (keeper and keeper.refer_to(self)) or self.standalone_reference()
+        if reference := keeper and keeper.refer_to(self):
+            return reference
+        # A value that was decoded for a reviewer or a comparison returns only to its own run.
+        return self.standalone_reference() if self.is_readable else self.reference
 
     def standalone_reference(self) -> Reference:
         """Return a reference that needs no run. This may block."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import io
 import os
+import re
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -94,6 +96,12 @@ def parse_patterns(text: bytes) -> list[bytes]:
     with importing_extra("A Folder", "folders"):
         from dulwich.ignore import read_ignore_patterns  # noqa: PLC0415
     return list(read_ignore_patterns(io.BytesIO(text.removeprefix(b"\xef\xbb\xbf"))))
+
+
+def as_relative_patterns(patterns: Sequence[str], root: Path) -> list[str]:
+    """Return patterns in which "./" and the path of the captured directory mean its top."""
+    top = re.compile(rf"^(!?)(?:\.|{re.escape(str(root))})/")
+    return [top.sub(r"\1/", pattern) for pattern in patterns]
 
 
 def matching_paths(patterns: Sequence[str], paths: Iterable[str]) -> list[str]:

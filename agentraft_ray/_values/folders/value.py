@@ -31,7 +31,7 @@ from agentraft_ray._values.folders.entries import (
     printable,
     remove_tree,
 )
-from agentraft_ray._values.folders.rules import Rules
+from agentraft_ray._values.folders.rules import Rules, as_relative_patterns
 from agentraft_ray.errors import InvalidConfig
 
 _MAX_NAMED_PATHS = 100
@@ -90,7 +90,7 @@ class Folder:
             with contextlib.suppress(ValueError):
                 inner = Path(keep_in).expanduser().resolve().relative_to(root)
                 patterns.append(exact_pattern(str(inner)) if inner.parts else "/*.folder")
-        archive = capture(root, patterns, max_files, max_bytes)
+        archive = capture(root, as_relative_patterns(patterns, root), max_files, max_bytes)
         self._base = Base.create(archive, keep_in)
         self._digest = self._base_digest = plain_digest(archive.digest)
         self._original = str(root)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NoReturn, TypeAlias, TypedDict, Union
 
 import msgspec
@@ -37,6 +38,11 @@ from agentraft_ray.agents._langgraph.graphs import (
     invoke_graph,
 )
 from agentraft_ray.agents._langgraph.run import GraphRun
+from agentraft_ray.agents._langgraph.state_types import (
+    check_fits_model,
+    find_edit_problem,
+    list_fields,
+)
 from agentraft_ray.agents._langgraph.updates import as_returned, as_update, is_root_state
 from agentraft_ray.agents._langgraph.values import Containers
 from agentraft_ray.agents._langgraph.visits import NodeArguments
@@ -106,6 +112,8 @@ def build_node_function(
         [result] = final["value"]
         update = as_update(result, is_root=is_root_state(graph.channels))
         stored = _copy_as_stored(run, key, declared, update)
+        if is_state:
+            check_fits_model(update, state, graph.channels)
         check_unchanged(run, key, containers, result)
         return stored
 
@@ -144,6 +152,8 @@ def build_node_function(
         settings=lambda: {"node": (key, code, takes_hint)},
     )
     vars(function)["is_node"] = True
+    fields = {name: it for one in graphs_within(outermost) for name, it in list_fields(one).items()}
+    vars(function)["find_edit_problem"] = partial(find_edit_problem, fields | list_fields(graph))
     return function
 
 

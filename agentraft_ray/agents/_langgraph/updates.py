@@ -15,11 +15,19 @@ from langgraph.types import Command, Send, TimeoutPolicy
 from agentraft_ray.agents._langgraph.values import ROOT, read_fields
 from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS
 
-__all__ = ["GeneratedValues", "as_node_result", "as_returned", "as_update", "is_root_state"]
+__all__ = [
+    "RESERVED_KEYS",
+    "GeneratedValues",
+    "as_node_result",
+    "as_returned",
+    "as_update",
+    "is_root_state",
+]
 
 _GOTO = "__goto__"
 _GRAPH = "__graph__"
 _PARTS = "__parts__"  # The updates of a node that returns several commands.
+RESERVED_KEYS = frozenset({_GOTO, _GRAPH, _PARTS})
 _MAX_DEPTH = 32
 
 

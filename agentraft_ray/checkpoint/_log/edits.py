@@ -74,6 +74,8 @@ def typed_edit(command: Edit, declared: OutputType, max_bytes: int) -> Edit:
             with contextlib.suppress(OutputMismatch):  # No part of an invalid output is trusted.
                 originals.append(declared.decode(command.shown, is_new=True))
         value = declared.assign(exact_json(command.text), "the edit", originals)
+        if problem := declared.find_edit_problem(value, next(iter(originals), None)):
+            return replace(command, problem=abbreviate(plain_text(problem), _MAX_PROBLEM_CHARS))
         # Encoding would read the file.
         if file_locations(value) - file_locations(old):
             return replace(command, problem="an edit cannot refer to another file")

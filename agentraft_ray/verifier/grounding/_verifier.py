@@ -217,7 +217,7 @@ class GroundingVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Look up the output's values, names and quotations in the sources."""
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         output = parse_if_json(request.output)
         if isinstance(output, str) and self._has_unread_slots(output):
             return VerificationResult.fail(

@@ -402,7 +402,7 @@ class LLMVerifier(ThresholdVerifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Request the model's verdict on each window of the output."""
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         started = time.perf_counter()
         try:
             sources, parts = await self._build(request, partial(self._prepare, request))

@@ -178,7 +178,7 @@ class ModelVerifier(ThresholdVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
-            return empty_rejection(self.name)
+            return empty_rejection(self.name, request.output)
         started = time.perf_counter()
         spending = request.spending.part()
 

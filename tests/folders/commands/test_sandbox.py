@@ -167,6 +167,12 @@ async def test_paths_in_the_output_are_relative(repo: Path) -> None:
     assert output.split() == [".", "calc.py:3", f"{repo}-old/x", f"/mnt{repo}/x"]
 
 
+async def test_a_quoted_file_keeps_its_paths(repo: Path) -> None:
+    write(repo, {"shop.service": f"WorkingDirectory={repo}/src\n"})
+    output = (await command_result(repo, ["sh", "-c", "cat -n shop.service; pwd"])).output
+    assert output.split() == ["1", f"WorkingDirectory={repo}/src", "."]
+
+
 async def test_a_script_outside_runs_without_its_neighbors(repo: Path, home: Path) -> None:
     write(home, {"probe.py": "import os; print(os.listdir(os.path.dirname(__file__)))"})
     assert "token" not in (result := await command_result(repo, [PYTHON, home / "probe.py"])).output

@@ -1,8 +1,12 @@
 """Humans, judges, votes, grounding and budgets for checked nodes."""
 
 from collections import Counter
+from typing import TypedDict
 
+import pytest
+from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
+from pydantic import BaseModel
 
 from agentraft_ray import Budget, Task, Vote
 from agentraft_ray.agents import Node
@@ -131,3 +135,53 @@ async def test_reviewer_edits_a_message(model):
         value["messages"][0]["content"] = "Typed."
         await coordinator.accept(child, step, value=value, by="reviewer")
         assert read_output(await coordinator.resume("r")) == "Typed."
+
+
+class Order(BaseModel):
+    text: str
+    amount: int = 0
+    paid: int = 0
+
+
+class LooseOrder(TypedDict, total=False):
+    text: str
+    amount: int
+    paid: int
+
+
+def build_order(schema, read):
+    pay = lambda state: {"paid": dict(state).get("amount", 0)}
+    return (
+        StateGraph(schema)
+        .add_sequence([("read", read), ("pay", pay)])
+        .add_edge(START, "read")
+        .compile()
+    )
+
+
+@pytest.mark.parametrize("schema", [Order, LooseOrder])
+@pytest.mark.parametrize(
+    ("edit", "problem"),
+    [({"amout": 50}, "amout"), ({"amount": "fifty"}, "amount"), (50, "must be an object")],
+)
+async def test_edit_that_does_not_fit_the_state_returns_to_the_reviewer(schema, edit, problem):
+    graph = build_order(schema, lambda _: {"amount": 500})
+    async with opened(
+        graph_step(graph, {"read": Node(needs_approval=True)}, output="paid")
+    ) as coordinator:
+        child = find_waiting(await coordinator.run(Task("Pay", id="r")))
+        await coordinator.accept(*child, value=edit, by="reviewer")
+        assert find_waiting(await coordinator.resume("r")) == child
+        [wait] = await coordinator.client.waits("r")
+        assert problem in wait.invalid_edit.problem
+        await coordinator.accept(*child, value={"amount": 50}, by="reviewer")
+        assert read_output(await coordinator.resume("r")) == 50
+
+
+async def test_update_that_a_pydantic_state_rejects_is_repaired(model):
+    model.answers["read"] = lambda *_: "50" if "does not fit" in model.last.user else "fifty"
+
+    async def read(state):
+        return {"amount": await model.ask("read", state.text)}
+
+    assert read_output(await run(build_order(Order, read), {"read": None}, output="paid")) == 50
