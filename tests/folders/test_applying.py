@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Folder
+from agentraft_ray._values.folders import applying
 from agentraft_ray.errors import FolderConflict, InvalidConfig
 from tests.folders.test_capture import ODD_NAMES
 from tests.folders.trees import append, edited, git, needs_git, tree_of, write
@@ -157,3 +158,13 @@ async def test_diff_has_three_lines_of_context(shop: Path) -> None:
         "diff --git a/log.txt b/log.txt\n--- a/log.txt\n+++ b/log.txt\n@@ -3,3 +3,4 @@\n"
         " 3\n 4\n 5\n+6\n\\ No newline at end of file\n"
     )
+
+
+async def test_repeated_call_removes_the_staging_of_a_killed_one(shop: Path) -> None:
+    folder = await edited(shop, lambda root: append(root / "price.txt", "0"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(applying, "remove_tree", lambda _: None)
+        folder.apply_to(shop)
+    assert list(shop.glob(".agentraft-apply-*"))
+    assert folder.apply_to(shop) == []
+    assert not list(shop.glob(".agentraft-apply-*"))

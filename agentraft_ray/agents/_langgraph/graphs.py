@@ -32,6 +32,7 @@ from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._langgraph.undeclared import run_draft
 from agentraft_ray.agents._langgraph.updates import (
     as_node_result,
     as_returned,
@@ -331,7 +332,9 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 if checked.acts or visits.has_started_here(scope):
                     files = await visits.snapshot_files()
                     try:
-                        draft = DraftResult(await run_here(), files)
+                        draft = DraftResult(
+                            await run_draft(run.journal, scope, place, checked, run_here), files
+                        )
                     except ParentCommand as raised:  # It must not bypass the check.
                         draft = DraftResult(with_message_ids(as_returned(raised, config)), files)
                 visit = invocation.scope.child(b"visit", *identity)

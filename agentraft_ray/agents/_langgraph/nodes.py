@@ -31,9 +31,9 @@ class Node:
     Attributes:
         check: The node's verifier. Its `output` is the node's update, and `state` is the node's
             input as plain data. Further parameters name the task's inputs.
-        acts: Whether the node may perform effects or start child runs. It then runs only once, and
-            its check can only pass the update, blame an earlier node or fail the run. A `ToolNode`
-            always acts.
+        acts: Whether the node may act or start child runs. Its check then cannot repeat it, and can
+            only pass the update, blame an earlier node or fail the run. If the node declares no
+            effect, a human must agree before a retry runs it again. A `ToolNode` always acts.
         goal: A description of what the node should achieve, for a judge.
         criticality: See `Step`, also for the following fields.
         max_retries: The number of retries of each visit. Defaults to ``wrap(max_retries=)``.
@@ -99,8 +99,16 @@ def build_checked_nodes(
             graph, place.graph, place.name, key, options, configure, takes_hint=not acts
         )
         pipeline = Pipeline([_build_step(key, function, settings, acts=acts)], key)
+        is_function = not (
+            _always_acts(place) or isinstance(place.graph.nodes[place.name].bound, Pregel)
+        )
         nodes[key] = CheckedNode(
-            pipeline, acts, place.has_handler, is_root_state(place.graph.channels)
+            pipeline=pipeline,
+            acts=acts,
+            # With `stateful=`, every listed node has `acts`.
+            may_act_directly=acts and is_function and not options.stateful,
+            has_handler=place.has_handler,
+            is_root=is_root_state(place.graph.channels),
         )
     return nodes
 

@@ -40,12 +40,14 @@ class CheckedNode(NamedTuple):
     Attributes:
         pipeline: The pipeline of its child runs.
         acts: Whether the node runs in the graph's step, so that its child run only verifies.
+        may_act_directly: Whether its own code may act without declaring an effect.
         has_handler: Whether the graph handles the node's errors.
         is_root: Whether the state of its graph is a single value.
     """
 
     pipeline: Pipeline
     acts: bool
+    may_act_directly: bool
     has_handler: bool
     is_root: bool
 

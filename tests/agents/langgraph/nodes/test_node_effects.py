@@ -134,3 +134,41 @@ async def test_question_before_going_back_over_a_payment(model, answers, expecte
             await coordinator.answer("r", answer, by="clerk")
             result = await coordinator.resume("r")
     assert (paid, result.status) == (expected, status)
+
+
+@pytest.mark.parametrize("trigger", ["rejection", "blame", "exception"])
+@pytest.mark.parametrize("answer", ["continue", "fail"])
+async def test_undeclared_action_is_repeated_only_if_a_human_agrees(model, trigger, answer):
+    paid = []
+    model.errs("c" if trigger == "rejection" else "a" if trigger == "blame" else "")
+
+    def b(state):
+        paid.append(state["a"])
+        if trigger == "exception" and len(paid) == 1:
+            raise RuntimeError("No receipt.")
+        return {"b": state["a"]}
+
+    checks = {"a": None, "b": Node(acts=True), "c": blaming("a") if trigger == "blame" else None}
+    async with opened(graph_step(model.chain(b=b), checks, not_bad, output="c")) as coordinator:
+        [reason] = (await coordinator.run(Task("Do it", id="r"))).waiting_for
+        assert "not declared as an effect" in reason
+        assert len(paid) == 1
+        await coordinator.answer("r", answer, by="clerk")
+        result = await coordinator.resume("r")
+    assert (result.status, len(paid)) == (
+        ("succeeded", 2) if answer == "continue" else ("failed", 1)
+    )
+
+
+async def test_declared_action_needs_no_question_after_an_exception(model):
+    paid, pay = bank()
+    errors = [RuntimeError("No receipt.")]
+
+    async def b(state):
+        receipt = await pay("7")
+        if errors:
+            raise errors.pop()
+        return {"b": receipt}
+
+    read_output(await run(model.chain(b=b), {"b": Node(acts=True)}))
+    assert paid == ["7"]
