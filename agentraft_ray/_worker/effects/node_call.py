@@ -171,6 +171,17 @@ class NodeCall(ChildCall):
         self._child = dataclasses.replace(self._child, task=task, key=inputs.identity[:16])
         return await super().produce()
 
+    def error_outcome(self, error: Exception) -> CallOutcome:
+        """Return the outcome of a failed visit. The graph's own error says that it is final."""
+        if type(error) is NonRetryableError:
+            reason = str(error).rpartition(f"{NonRetryableError.__name__}: ")[2]
+            error = NonRetryableError(reason, **error.fields)
+        outcome = super().error_outcome(error)
+        if outcome.error is None or type(error) is not NonRetryableError:
+            return outcome
+        message = f"node {self._node.name!r} ({self.spec.name}): {error}"
+        return outcome._replace(error=replace(outcome.error, message=message))
+
     def is_outdated(self, record: CallRecorded, position: int) -> bool:
         """Return True also for a blame, because the step may be unable to go back by now."""
         is_blame = record.error is not None and record.error.fields.get("kind") == BLAME_OF_NODE
