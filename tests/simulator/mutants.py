@@ -569,7 +569,7 @@ def forgets(*names: str) -> Make:
 
 
 def rewinds_everything(_: Any) -> Any:
-    return lambda self, position: self.outcomes.clear()
+    return lambda self, position, **_: self.outcomes.clear()
 
 
 def keeps_answers(add: Any) -> Any:
@@ -582,9 +582,9 @@ def keeps_answers(add: Any) -> Any:
 
 
 def rewinds_but_keeps_answers(rewind: Any) -> Any:
-    def rewind_outcomes(self: Journal, position: int) -> None:
+    def rewind_outcomes(self: Journal, position: int, **options: Any) -> None:
         answers = dict(self.answers)
-        rewind(self, position)
+        rewind(self, position, **options)
         self.answers = answers
 
     return rewind_outcomes

@@ -331,7 +331,7 @@ BUGS: dict[str, Bug] = {
         (
             Journal,
             "rewind",
-            lambda _: lambda self, position: self.forget(list(self.outcomes), position),
+            lambda _: lambda self, position, **_: self.forget(list(self.outcomes), position),
         )
     ),
     "rewind_discards_parallel_calls": planted((Execution, "pin_open_calls", always(None))),
