@@ -21,7 +21,7 @@ from tests.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
 # These seeds add rare events with effects, questions and decisions.
-_RARE_SEEDS = (207, 211, 243, 252, 387, 434, 473, 511, 519, 1187, 1599, 1927, 2019)
+_RARE_SEEDS = (207, 211, 225, 243, 252, 387, 434, 473, 511, 519, 667, 1187, 1599, 1927, 2019)
 SMOKE_SEEDS = (*range(200), *_RARE_SEEDS)
 QUICK_BUGS = (
     "act_before_persist",

@@ -600,6 +600,8 @@ class Recording:
             if enters_children and (child := self._child_of(call)):
                 for inner in range(child.plan.size):
                     yield from child.describe_uncovered(inner, enters_children=True)
+            elif enters_children and call.child is not None and call.child.is_node:
+                yield f"the node {call.child.name}, which has failed or run again in a clean run"
             elif call.details.kind == "child_run":
                 yield f"the child run {call.details.name}"
             elif call.kind == "call" and call.path in enclosing:
