@@ -1,4 +1,4 @@
-"""Whether a checked node's update fits the graph's state. A commit is too late to find out."""
+"""Validation of a checked node's update against the graph's state, before it is committed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def check_fits_model(update: Mapping[str, Any], state: Any, fields: _Fields) -> 
 
 
 def find_edit_problem(fields: _Fields, edit: Any, original: Any) -> str:
-    """Return why a reviewer's edit is no update of the state, or "".
+    """Return why a reviewer's edit does not fit the state, or "".
 
     LangGraph would drop a misspelled field, and accept any value for the field of a TypedDict.
     """
