@@ -202,8 +202,10 @@ async def test_forecast_is_close_to_the_bill_although_the_sample_has_filled_the_
         prompt = llm(codebook + "\n{text}", output=int, **model)
         step = Step("sort", prompt, verifier=LLMVerifier(**model))
         async with wrap(step, store="memory", prices=prices) as coordinator:
-            batch = coordinator.batch(rows, name="tickets", id_column="id", max_concurrency=1).aio
-            await batch.run(sample=40)
+            options = {"name": "tickets", "id_column": "id", "max_concurrency": 1}
+            # A random sample would move the forecast by several percent.
+            await coordinator.batch(rows[:40], **options).aio.run()
+            batch = coordinator.batch(rows, **options).aio
             forecast = (await batch.plan()).forecast
             bill.charges.clear()
             await batch.run()
