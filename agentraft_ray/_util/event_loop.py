@@ -16,6 +16,8 @@ __all__ = ["EventLoopThread", "run_sync_loop"]
 
 T = TypeVar("T")
 
+_SIGNAL_CHECK_S = 0.05
+
 
 class EventLoopThread:
     """An event loop that runs coroutines in a background thread.
@@ -80,6 +82,10 @@ class EventLoopThread:
             work.close()  # Avoid a warning about a coroutine that is never awaited.
             raise
         try:
+            # The system may give a signal to any thread, which does not wake the main thread.
+            is_main = threading.current_thread() is threading.main_thread()
+            while is_main and timeout_s is None and not future.done():
+                concurrent.futures.wait([future], _SIGNAL_CHECK_S)
             return future.result(timeout_s)
         except BaseException:
             future.cancel()

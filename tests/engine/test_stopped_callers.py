@@ -136,5 +136,13 @@ def test_stop_signal_lets_the_effect_in_flight_finish(tmp_path: Path, numbers: l
     assert run_script(tmp_path, "SIG_DFL") == (0, ["second", "succeeded"])
 
 
+def test_signal_that_another_thread_receives_stops_the_run(tmp_path: Path) -> None:
+    send = "line == 'first' and signal.pthread_kill(threading.get_ident(), signal.SIGTERM)"
+    script = "import threading" + SCRIPT.replace("    time.sleep(", f"    {send}\n    time.sleep(")
+    command = [sys.executable, "-c", script, "SIG_DFL"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stdout.split()) == (128 + signal.SIGTERM, ["first"])
+
+
 def test_ignored_signal_stays_ignored(tmp_path: Path) -> None:
     assert run_script(tmp_path, "SIG_IGN", signal.SIGHUP) == (0, ["first", "second", "succeeded"])

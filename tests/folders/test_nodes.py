@@ -93,7 +93,10 @@ async def test_later_step_blames_a_node(shop: Path) -> None:
 async def test_acting_node_is_checked_with_its_edits(shop: Path) -> None:
     graph = Graph("a", "b", "c")
     step = graph.step({"a": None, "b": Node(ends_with("Ab", blame="a"), acts=True)})
-    assert (await output_of([step], job(shop))).read("log.txt") == b"Abc"
+    async with wrap(step, store="memory") as coordinator:
+        await coordinator.run(job(shop))
+        await coordinator.answer("job", "continue")  # The node has declared no effect.
+        assert (await coordinator.resume("job")).output.read("log.txt") == b"Abc"
 
 
 async def test_command_tests_the_folder_as_the_node_left_it(shop: Path) -> None:

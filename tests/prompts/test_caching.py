@@ -31,6 +31,7 @@ from agentraft_ray import (
 from agentraft_ray._providers import ProviderConfig, generate, prompt_cache
 from agentraft_ray._providers.prompt_cache import PromptMarks, RecentStarts, split_at
 from agentraft_ray._providers.registry import traits_of
+from agentraft_ray._util import throttled_log
 from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.testing.model_server import PASS, Bill, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import CallableVerifier
@@ -544,8 +545,12 @@ async def test_gateway_that_reads_no_cache_causes_one_warning(
     caplog: pytest.LogCaptureFixture, system: str, tokens_cached: int, warnings: int
 ) -> None:
     reply = Reply(verdict={"value": 7}, tokens=(3_000, 5), tokens_cached=tokens_cached)
+    throttled_log._log_once.cache_clear()
     async with ModelServer(lambda _: reply) as server:
-        await run(step(server, "{text}", "openai:claude-haiku-5-5", system=system), TICKETS)
+        prompt = step(server, "{text}", "openai:claude-haiku-5-5", system=system)
+        async with wrap(prompt, store="memory", verifier=RulesVerifier()) as coordinator:
+            # Only a request that starts after a reply can miss the cache.
+            await coordinator.batch(TICKETS[:6], name="rows", max_concurrency=1).aio.run()
     assert caplog.text.count("knows no marks for this model") == warnings
 
 
