@@ -125,7 +125,8 @@ def check_folder(folder: Folder, scenario: Scenario, start: Path, scratch: Path)
     binary = {it for tree in (tree_of(start), expected) for it in tree if b"\0" in tree[it][1]}
     patched = shutil.copytree(start, scratch / "patched", symlinks=True)
     for path in binary:  # A binary file is not in the patch, and may be in the way of a text.
-        if (patched / path).is_file() and path in folder.changed:
+        is_file = (patched / path).is_file() and not (patched / path).is_symlink()
+        if is_file and path in folder.changed:
             clear(patched / path)
     for parent, _, _ in os.walk(patched, topdown=False):  # Git knows no empty directories either.
         if not os.listdir(parent) and parent != str(patched):
