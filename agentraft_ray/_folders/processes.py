@@ -52,7 +52,7 @@ def run_process(
     until = time.monotonic() + timeout_s
     with process:
         try:
-            # The end of the output is no signal, because a child may keep the pipe open.
+            # Poll the process instead of its output, because a child may keep the pipe open.
             while (code := process.poll()) is None and time.monotonic() < until and not is_over():
                 if not output.read(_POLL_S):
                     with contextlib.suppress(subprocess.TimeoutExpired):

@@ -20,7 +20,7 @@ class PathChange(NamedTuple):
 
     Attributes:
         old_digest: The digest of the old entry if its data is omitted, and otherwise b"".
-        was_binary: Whether the old entry is no text, so that no diff needs its data.
+        was_binary: Whether the old entry is binary, in which case a diff does not read it.
     """
 
     old: TreeEntry | None

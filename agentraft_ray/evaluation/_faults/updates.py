@@ -1,7 +1,7 @@
 """The part of a node's update that a fault may change.
 
-An update also has a route, and messages have ids and usage. A change to those is no mistake that a
-node could make: a wrong route follows from a wrong reply, which has its own faults.
+An update also has a route, and messages have ids and usage. A node's own mistakes do not change
+these: a wrong route follows from a wrong reply, which has its own faults.
 """
 
 from __future__ import annotations
