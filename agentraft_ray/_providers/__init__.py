@@ -12,6 +12,7 @@ import importlib
 import os
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -26,6 +27,8 @@ from agentraft_ray._providers.connections import (
     loop_connections,
 )
 from agentraft_ray._providers.context_window import Probe, detect_truncation, filled_context
+from agentraft_ray._providers.deadline import Deadline, ReplyTimeout
+from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.models import (
     TOOL_APIS,
     Mechanism,
@@ -327,9 +330,7 @@ async def _send_adapting(
     while True:
         try:
             with allow_incomplete(), assigned(called_provider, config.provider):
-                answer = await client.send(
-                    config, traits, *_prompts(traits, system, user), timeout_s
-                )
+                answer = await _send_in_time(client, config, traits, system, user, timeout_s)
             break
         except Exception as error:
             rejected.append(traits)
@@ -357,6 +358,32 @@ async def _send_adapting(
             accepts_marks=accepts_marks, marks=()
         )
     return answer, traits
+
+
+async def _send_in_time(
+    client: Any,
+    config: ProviderConfig,
+    traits: ModelTraits,
+    system: str,
+    user: Content,
+    timeout_s: float,
+) -> Completion | VerifierFault:
+    """Send one request, and raise `ReplyTimeout` unless its reply ends within `timeout_s`."""
+    # The client of a served model starts its own clock when the server is ready.
+    deadline = (
+        Deadline(timeout_s, config.base_url or "") if config.client is None else nullcontext()
+    )
+    try:
+        async with deadline:
+            answer: Completion | VerifierFault = await client.send(
+                config, traits, *_prompts(traits, system, user), timeout_s
+            )
+    except ReplyTimeout:
+        # The hook has seen only a cancellation.
+        if (meter := current_meter.get()) is not None:
+            meter.note_load("overload")
+        raise
+    return answer
 
 
 def _after_rejection(

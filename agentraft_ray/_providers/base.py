@@ -17,6 +17,7 @@ from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits, Thinking
 from agentraft_ray._providers.output_limits import ends_in_loop
 from agentraft_ray._providers.registry import HOSTED_PROVIDERS, secrets_of
+from agentraft_ray._providers.reply_size import ReplyTooLarge
 from agentraft_ray._providers.responses import (
     ModelResponse,
     ModelUsage,
@@ -383,6 +384,8 @@ def _kind_without_response(error: BaseException) -> FaultKind:
         return outage.kind
     if isinstance(error, VerifierUnavailable):
         return FaultKind.UNAVAILABLE
+    if isinstance(error, ReplyTooLarge):
+        return FaultKind.MALFORMED
     # boto3 tries to parse a truncated body as if it were complete.
     is_broken = "connection" in name.lower() or name == "ResponseParserError"
     if isinstance(error, OSError) or module in _TRANSPORTS or is_broken:

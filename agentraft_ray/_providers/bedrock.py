@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import json
 import os
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from agentraft_ray._providers.attachments import Content, text_in
 from agentraft_ray._providers.aws_regions import region_in
@@ -22,21 +21,28 @@ from agentraft_ray._providers.base import (
     merge_options,
     read,
 )
+from agentraft_ray._providers.deadline import ReplyTimeout, pause_deadline, restart_deadline
+from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.prompt_cache import split_at
 from agentraft_ray._providers.registry import BEDROCK_REGION
+from agentraft_ray._providers.reply_size import ReplyTooLarge, limits_replies
 from agentraft_ray._providers.streams import streamed_completion
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray._values.media_types import EXTENSIONS, PDF, Attachment
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["BedrockClient", "open_client"]
 
+T = TypeVar("T")
+
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
 
 
 async def open_client(config: ProviderConfig) -> BedrockClient:
     """Create a Bedrock client for the region or endpoint in `config`."""
+    install_hooks()  # boto3 has no public way to limit the size of a response.
     limits = config.limits
     advice = (
         "Cancelled requests keep their threads until Bedrock responds. Raise "
@@ -113,10 +119,10 @@ class BedrockClient:
         user: Content,
         timeout_s: float,
     ) -> Completion | VerifierFault:
-        """Send one Converse request. The endpoint enforces `timeout_s`."""
+        """Send one Converse request. The caller enforces `timeout_s`."""
         request = _request(config, traits, system, user)
         if config.is_streamed:
-            events = await self._threads.run(self._read_stream, request, timeout_s)
+            events = await self._run(partial(self._read_stream, request))
             return streamed_completion("converse", events)
         response = await self.invoke("converse", request, "stopReason", config.endpoint)
         return (
@@ -125,15 +131,26 @@ class BedrockClient:
             else read(partial(completion_of, "converse"), response, config.endpoint)
         )
 
-    def _read_stream(self, request: dict[str, Any], timeout_s: float) -> list[dict[str, Any]]:
-        deadline_s = time.monotonic() + timeout_s  # The SDK's timeout applies to each read.
-        events = []
+    def _read_stream(self, request: dict[str, Any]) -> list[dict[str, Any]]:
         with closing(self._sdk.converse_stream(**request)["stream"]) as stream:
-            for event in stream:
-                if time.monotonic() > deadline_s:
-                    raise TimeoutError(f"The reply did not end within {timeout_s:g} s.")
-                events.append(event)
-        return events
+            return list(stream)
+
+    async def _run(self, call: Callable[[], T]) -> T:
+        """Make a call in a thread, which stops reading at the deadline or the size limit."""
+
+        def call_limited() -> T:
+            restart_deadline()
+            try:
+                with assigned(limits_replies, True):
+                    return call()
+            except Exception as error:
+                # botocore wraps the exceptions that it does not know in an HTTPClientError.
+                if isinstance(error.__context__, ReplyTooLarge | ReplyTimeout):
+                    raise error.__context__ from None
+                raise
+
+        pause_deadline()  # The wait for a thread is not the server's time.
+        return await self._threads.run(call_limited)
 
     async def invoke(
         self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str
@@ -144,7 +161,7 @@ class BedrockClient:
         `required_key` counts as truncated.
         """
         call = partial(getattr(self._sdk, operation), **parameters)
-        response: dict[str, Any] = await self._threads.run(call)
+        response: dict[str, Any] = await self._run(call)
         return (
             response
             if required_key in response

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from contextlib import aclosing
 from functools import partial
@@ -15,8 +14,11 @@ from agentraft_ray._providers.base import (
     completion_of,
     read,
 )
+from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.reply_size import limits_replies
 from agentraft_ray._providers.streams import streamed_completion
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
@@ -38,6 +40,7 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
         timeout=int((config.limits.call_timeout_s + _SDK_SLACK_S) * 1000),
         retry_options=types.HttpRetryOptions(attempts=1),
     )
+    install_hooks()  # The SDK has no public way to limit the size of a response.
     key = config.key_for_sdk(os.environ)
     return GeminiClient(genai.Client(api_key=key, http_options=http), types)
 
@@ -71,13 +74,13 @@ class GeminiClient:
             update={"system_instruction": system or None}
         )
         request = {"model": config.model, "contents": contents, "config": settings}
-        if config.is_streamed:
-            async with asyncio.timeout(timeout_s):  # The SDK's timeout applies to each read.
+        with assigned(limits_replies, True):
+            if config.is_streamed:
                 chunks = await self._sdk.aio.models.generate_content_stream(**request)
                 async with aclosing(chunks):
                     events = [_body_of(chunk) async for chunk in chunks]
-            return streamed_completion("gemini", events)
-        body = _body_of(await self._sdk.aio.models.generate_content(**request))
+                return streamed_completion("gemini", events)
+            body = _body_of(await self._sdk.aio.models.generate_content(**request))
         return read(partial(completion_of, "gemini"), body, config.endpoint)
 
     async def close(self) -> None:

@@ -16,6 +16,7 @@ from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._providers.connections import ProviderConnections
+from agentraft_ray._providers.deadline import Deadline
 from agentraft_ray._providers.prices import ModelPricing, PriceTable
 from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray._providers.tiers import JOB_TIER
@@ -37,6 +38,9 @@ T = TypeVar("T")
 
 CLOCK_SKEW_S = 900
 """The amount by which our clock may be ahead of the provider's."""
+
+JOB_REQUEST_TIMEOUT_S = 900
+"""The time limit for creating or querying a job, and for each of its results in a download."""
 
 _NOT_FOUND = 404
 
@@ -121,7 +125,12 @@ class JobClients:
     async def call(self, config: ProviderConfig, work: Callable[[JobApi], Awaitable[T]]) -> T:
         """Return the result of `work` on the server and with the key of `config`."""
         api = job_api(config.provider)
-        return await self._use(config, lambda client: work(api(client.sdk())))
+
+        async def work_in_time(client: Any) -> T:
+            async with Deadline(JOB_REQUEST_TIMEOUT_S, config.base_url or ""):
+                return await work(api(client.sdk()))
+
+        return await self._use(config, work_in_time)
 
     async def send_live(
         self, config: ProviderConfig, system: str, user: Content

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 from types import ModuleType
@@ -19,12 +18,15 @@ from agentraft_ray._providers.base import (
 )
 from agentraft_ray._providers.hooks.event_streams import ServerSentEvents
 from agentraft_ray._providers.registry import HOSTED_PROVIDERS
+from agentraft_ray._providers.reply_size import ReplyTooLarge, limit_httpx_response
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.open_files import raise_open_file_limit
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+
+_DOWNLOADS = ("/content", "/results")
 
 
 class SdkClient:
@@ -46,7 +48,7 @@ class SdkClient:
             default_query=parameters,
             max_retries=0,
             timeout=config.limits.call_timeout_s,
-            http_client=_aiohttp_client(package, config),
+            http_client=_http_client(package, config),
         )
         if provider.url or not config.is_default_server(os.environ):
             # The SDK has read these from the environment, where they are meant for another server.
@@ -63,9 +65,7 @@ class SdkClient:
     ) -> Completion | VerifierFault:
         """Send a finished body. The SDK's typed methods would convert it and its response."""
         if config.is_streamed:
-            # The SDK's timeout applies to each read, so it does not limit a stream.
-            async with asyncio.timeout(timeout_s):
-                content = await self._stream(body | {"stream": True}, config, timeout_s)
+            content = await self._stream(body | {"stream": True}, config, timeout_s)
         else:
             body = merge_options(body, config.options)
             content = await self._post_bytes(self.path, body, config, timeout_s)
@@ -106,7 +106,12 @@ class SdkClient:
             "timeout": self._timeout_class(timeout_s, connect=connect_s),
             "headers": self._headers | body.pop("extra_headers", {}),
         }
-        content: bytes = await self._sdk.post(path, body=body, cast_to=bytes, options=options)
+        try:
+            content: bytes = await self._sdk.post(path, body=body, cast_to=bytes, options=options)
+        except Exception as error:
+            if isinstance(error.__cause__, ReplyTooLarge):  # The SDK calls it a connection error.
+                raise error.__cause__ from None
+            raise
         return content
 
     def sdk(self) -> Any:
@@ -118,7 +123,21 @@ class SdkClient:
         await self._sdk.close()
 
 
-def _aiohttp_client(package: ModuleType, config: ProviderConfig) -> object | None:
+def _http_client(package: ModuleType, config: ProviderConfig) -> object:
+    """Return an HTTP client for the SDK that limits the size of each response."""
+    client = _aiohttp_client(package, config) or package.DefaultAsyncHttpxClient()
+    client.event_hooks["response"].append(_limit_response)
+    return client
+
+
+async def _limit_response(response: Any) -> None:
+    # The results of a job are read as a stream, and `json_lines` limits each of them.
+    is_download = response.request.method == "GET" and response.url.path.endswith(_DOWNLOADS)
+    if not (is_download and response.is_success):
+        limit_httpx_response(response)
+
+
+def _aiohttp_client(package: ModuleType, config: ProviderConfig) -> Any:
     """Return the SDK's aiohttp client, or None if only its default client can serve `config`.
 
     The default client takes CPU time in proportion to its connections, for each request.
@@ -128,7 +147,6 @@ def _aiohttp_client(package: ModuleType, config: ProviderConfig) -> object | Non
     # The batch's concurrency and the rate limits are the real limits.
     limits = type(package.DEFAULT_CONNECTION_LIMITS)(max_connections=raise_open_file_limit() // 2)
     try:
-        client: object = package.DefaultAioHttpClient(limits=limits)
+        return package.DefaultAioHttpClient(limits=limits)
     except (AttributeError, RuntimeError):  # The SDK is old, or lacks its extra `aiohttp`.
         return None
-    return client

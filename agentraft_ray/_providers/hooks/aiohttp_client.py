@@ -14,6 +14,12 @@ from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import build_headers
+from agentraft_ray._providers.reply_size import (
+    ReplyTooLarge,
+    check_reply_size,
+    limits_replies,
+    may_exceed_limit,
+)
 
 _READS = ("read", "readany", "readchunk", "readexactly", "readline", "readuntil")
 _MAX_LIVE_BYTES = 2**30  # A reader pauses its connection at this size, and a live one has none.
@@ -27,11 +33,19 @@ def hook(aiohttp: ModuleType) -> None:
     async def request(session: Any, method: str, str_or_url: Any, **options: Any) -> Any:
         send = functools.partial(original, session, method)
         if not is_of_interest(method, str(str_or_url)):
-            return await send(str_or_url, **options)
+            return _limited(await send(str_or_url, **options), options)
         url = session._build_url(str_or_url).extend_query(options.pop("params", None) or {})
         return await intercept(_Call(aiohttp, session, method, url, options, send))
 
     aiohttp.ClientSession._request = request
+
+
+def _limited(response: Any, options: Mapping[str, Any]) -> Any:
+    # A caller that decompresses the body itself is the transport of httpx, which counts the result.
+    is_final = options.get("auto_decompress") is not False
+    if limits_replies.get() and is_final and may_exceed_limit(response.headers):
+        response.content = _LimitedReader(response)
+    return response
 
 
 class _Call(HttpCall):
@@ -63,7 +77,7 @@ class _Call(HttpCall):
         self._options = {**self._options, "json": None, "data": content, "headers": headers}
 
     async def send(self) -> tuple[int, Mapping[str, str]]:
-        self.response = await self._original(self._url, **self._options)
+        self.response = _limited(await self._original(self._url, **self._options), self._options)
         return self.response.status, self.response.headers
 
     async def read(self) -> bytes:
@@ -132,12 +146,16 @@ class _ReaderProxy(ABC):
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("iter_"):  # These call the methods of `_READS`.
-            return functools.partial(getattr(type(self._reader), name), self)
+            return functools.partial(getattr(self._reader_class(), name), self)
         found = getattr(self._reader, name)
         return functools.partial(self._read, found) if name in _READS else found
 
     def __aiter__(self) -> Any:
-        return type(self._reader).__aiter__(self)
+        return self._reader_class().__aiter__(self)
+
+    def _reader_class(self) -> Any:
+        reader = self._reader
+        return reader._reader_class() if isinstance(reader, _ReaderProxy) else type(reader)
 
     @abstractmethod
     async def _read(
@@ -168,6 +186,31 @@ class _LiveReader(_ReaderProxy):
         except asyncio.CancelledError:
             await self._stream.cancel()
             raise
+
+
+class _LimitedReader(_ReaderProxy):
+    """A reader that closes its response at the size limit of a reply."""
+
+    def __init__(self, response: Any) -> None:
+        self._reader = response.content
+        self._close = response.close
+        self._size_bytes = 0
+
+    async def read(self, n: int = -1) -> bytes:
+        if n < 0:  # The original would collect the whole body before it returns.
+            return b"".join([chunk async for chunk in self.iter_any()])
+        chunk: bytes = await self._read(self._reader.read, n)
+        return chunk
+
+    async def _read(self, read: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
+        result = await read(*args, **kwargs)
+        self._size_bytes += len(result[0] if isinstance(result, tuple) else result)
+        try:
+            check_reply_size(self._size_bytes)
+        except ReplyTooLarge:
+            self._close()
+            raise
+        return result
 
 
 class _TappedReader(_ReaderProxy):

@@ -13,6 +13,7 @@ from typing import Any
 from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, decode_json_object
 from agentraft_ray._providers.responses.converse import error_of
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.lines import LineBuffer
 
 
 class ServerSentEvents:
@@ -27,13 +28,12 @@ class ServerSentEvents:
     def __init__(self, end: bytes = b"") -> None:
         self.is_done = False
         self._end = end
-        self._rest = b""
+        self._lines = LineBuffer()
         self._data: list[bytes] = []
 
     def decode(self, chunk: bytes) -> Iterator[Json]:
         """Yield the events that a chunk completes."""
-        *lines, self._rest = (self._rest + chunk).split(b"\n")
-        for line in lines:
+        for line in self._lines.feed(chunk):
             if line.startswith(b"data:"):
                 self._data.append(line[5:].strip())
             elif self._data and not line.strip():

@@ -15,6 +15,8 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from agentraft_ray._providers.deadline import pause_deadline, restart_deadline
+from agentraft_ray._providers.reply_size import ReplyTooLarge
 from agentraft_ray._providers.responses import (
     ModelResponse,
     ModelUsage,
@@ -240,7 +242,9 @@ class Exchange:
     async def acquire_permit(self) -> AbstractContextManager[None]:
         """Wait for a permit, and return the context manager in which to send the request."""
         if (meter := get_inherited(current_meter)) is not None:
+            pause_deadline()
             self._permit = await meter.admit(self)
+        restart_deadline()
         self._sent_at = time.monotonic()
         return self._permit.sending() if self._permit else nullcontext()
 
@@ -272,7 +276,8 @@ class Exchange:
             meter.note_load("overload")
         # A client with `raise_for_status` reports an error status as an exception.
         is_lost = outage is not None and not outage.is_harmless and not http_response_of(error)
-        if is_lost or not isinstance(error, Exception):
+        is_cut_off = any(isinstance(cause, ReplyTooLarge) for cause in (error, error.__context__))
+        if is_lost or is_cut_off or not isinstance(error, Exception):
             self.give_up()
         self.abandon()
 

@@ -12,6 +12,7 @@ from agentraft_ray._providers.hooks.event_streams import StreamTap
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import build_headers
+from agentraft_ray._providers.reply_size import limit_httpx_response, limits_replies
 from agentraft_ray._util.blocking import run_blocking
 
 
@@ -34,13 +35,19 @@ def hook(httpx: ModuleType) -> None:
     @functools.wraps(asynchronous)
     async def async_send(client: Any, request: Any, *args: Any, **options: Any) -> Any:
         if not is_of_interest(request.method, request.url.path):
-            return await asynchronous(client, request, *args, **options)
+            return _limited(await asynchronous(client, request, *args, **options))
         call = _Call(httpx, request, lambda sent: asynchronous(client, sent, *args, **options))
         call.is_async = True
         return await call.run()
 
     setattr(httpx.Client, name, send)
     setattr(httpx.AsyncClient, name, async_send)
+
+
+def _limited(response: Any) -> Any:
+    if limits_replies.get():
+        limit_httpx_response(response)
+    return response
 
 
 class _Call(HttpCall):
@@ -68,7 +75,7 @@ class _Call(HttpCall):
 
     async def send(self) -> tuple[int, Mapping[str, str]]:
         result = self._original(self._request)
-        self.response = await result if self.is_async else result
+        self.response = _limited(await result if self.is_async else result)
         return self.response.status_code, self.response.headers
 
     async def read(self) -> bytes:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from agentraft_ray._providers.deadline import pause_deadline
 from agentraft_ray._providers.hooks.bodies import decode_body
 from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk, remove_query
 from agentraft_ray._providers.hooks.event_streams import StreamTap, create_codec
@@ -31,6 +32,7 @@ from agentraft_ray._providers.hooks.model_apis import (
     model_request,
     with_body,
 )
+from agentraft_ray._providers.reply_size import limits_replies
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.echoed_keys import find_keys
@@ -135,7 +137,10 @@ async def intercept(call: HttpCall) -> Any:
             call.change(url, json.dumps(sent.body).encode())
         exchange = Exchange(sent, call.timeout_s, is_recorded=True)
         exchange.on_event = on_event
-        await _exchange(call, exchange)
+        try:
+            await _exchange(call, exchange)
+        finally:
+            pause_deadline()  # The recorder may wait for the store.
         if exchange.response is not None and exchange.response.error is not None:
             raise exchange.response.error
         return exchange.data
@@ -144,6 +149,7 @@ async def intercept(call: HttpCall) -> Any:
         if (meter := get_inherited(current_meter)) is not None:
             meter.raise_hidden()
         recorder = get_inherited(current_recorder)
+        pause_deadline()
         try:
             data = None if recorder is None else await recorder(request, send)
         except ErrorResponse as error:
@@ -182,7 +188,9 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
     request = exchange.request
     with await exchange.acquire_permit():
         try:
-            status, headers = await _send(call, is_for_model=True)
+            # Embeddings, images and audio may be larger than any conversation's reply.
+            with assigned(limits_replies, request.wire is not None):
+                status, headers = await _send(call, is_for_model=True)
             if exchange.is_recorded:
                 call.response_headers = {
                     name: value

@@ -16,6 +16,7 @@ from agentraft_ray._providers.hooks.exchange import ModelRequest, is_observed
 from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
 from agentraft_ray._providers.hooks.live_streams import LiveStream
 from agentraft_ray._providers.hooks.signatures import build_headers
+from agentraft_ray._providers.reply_size import limit_urllib3_response, limits_replies
 from agentraft_ray._util.blocking import run_blocking
 
 # The paid operations of Bedrock that report no usage. Their paths resemble those of free ones.
@@ -44,7 +45,7 @@ def hook(urllib3: ModuleType) -> None:
         **options: Any,
     ) -> Any:
         if not is_of_interest(method, url):
-            return original(pool, method, url, body, headers, *args, **options)
+            return _limited(original(pool, method, url, body, headers, *args, **options))
         call = _Call(
             method,
             f"{pool.scheme}://{_host_of(pool)}{url}" if url.startswith("/") else url,
@@ -54,6 +55,12 @@ def hook(urllib3: ModuleType) -> None:
         return run_blocking(intercept(call))
 
     urllib3.HTTPConnectionPool.urlopen = urlopen
+
+
+def _limited(response: Any) -> Any:
+    if limits_replies.get():
+        limit_urllib3_response(response)
+    return response
 
 
 def _host_of(pool: Any) -> str:
@@ -99,7 +106,7 @@ class _Call(HttpCall):
         self._request = target, content, build_headers(url, self.headers, content)
 
     async def send(self) -> tuple[int, Mapping[str, str]]:
-        self.response = self._original(*self._request)
+        self.response = _limited(self._original(*self._request))
         return self.response.status, self.response.headers
 
     async def read(self) -> bytes:

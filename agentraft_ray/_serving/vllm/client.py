@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+from agentraft_ray._providers.reply_size import read_limited
 from agentraft_ray._serving.encoders.tokenizer import output_start
 from agentraft_ray._serving.settings import (
     ENCODER_MODES,
@@ -39,7 +40,6 @@ _SAMPLING = {
 # A further word on the answer's line, before any tag or end token.
 _CONTINUATION = re.compile(r"[^\w\n<\[]*\w")
 _MIN_LABEL_PROBABILITY = 0.9
-_MAX_BODY_BYTES = 16 * 1024 * 1024
 # vLLM closes idle connections after 5 s, and a request on a closing connection fails.
 _KEEP_ALIVE_S = 3.0
 
@@ -147,7 +147,8 @@ class ServerClient:
         try:
             async with self._session.get(self._base_url + "/metrics") as response:
                 is_valid = response.status == 200 and response.content_type == "text/plain"
-                return str(await response.text()) if is_valid else ""
+                content = await read_limited(response.content.iter_any()) if is_valid else b""
+                return content.decode()
         except Exception:  # noqa: BLE001 - the server may be restarting
             return ""
 
@@ -238,12 +239,11 @@ class ServerClient:
         self, method: str, path: str, body: Mapping[str, Any] | None = None
     ) -> Mapping[str, Any]:
         async with self._session.request(method, self._base_url + path, json=body) as response:
-            if (response.content_length or 0) > _MAX_BODY_BYTES:
-                raise ValueError(f"the response is too large ({response.content_length} bytes)")
-            try:
-                found = await response.json(content_type=None)
-            except ValueError:
-                found = {"message": (await response.text())[:500]}
+            content = await read_limited(response.content.iter_any())
+        try:
+            found = json.loads(content)
+        except ValueError:
+            found = {"message": content[:500].decode(errors="replace")}
         found = found if isinstance(found, dict) else {}
         if response.status != 200:
             raise _StatusError(response.status, _error_message(found))
