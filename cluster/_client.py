@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 import uvloop
 
+from agentraft_ray._engine.connection import SUSPEND_S
 from agentraft_ray._engine.observers import EventHook, EventSequencer
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord, decode_record, needs_human
@@ -603,6 +604,8 @@ class ClusterClient:
         self.name = spec.deployment
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # Set as soon as closing starts.
+        self.is_connected = True
+        self._callers: set[asyncio.Task[Any]] = set()
         self.notices = Notices()
         self.controller = ray_session.peer(names.controller(self.name))
         self._is_elastic = "coordinator" in spec.elastic
@@ -635,8 +638,23 @@ class ClusterClient:
             spec: DeploymentSpec = decode(await self.controller.call("describe"), DeploymentSpec)
             self._add_clients(spec.shared.coordinators)
 
+    @contextlib.contextmanager
+    def waiting_caller(self) -> Iterator[None]:
+        """Mark the current task as a caller that suspends its run when it is cancelled."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._callers.add(task)
+        try:
+            yield
+        finally:
+            self._callers.discard(task)
+
     async def disconnect(self) -> None:
-        """Stop following runs. The runs themselves continue."""
+        """Stop following runs. The runs continue, unless their callers have been cancelled."""
+        # A program that exits cancels its tasks twice, and so does not wait for the suspensions.
+        if cancelled := [task for task in self._callers if task.cancelling()]:
+            await asyncio.wait(cancelled, timeout=SUSPEND_S)
+        self.is_connected = False
         if self._refreshing is not None:
             self._refreshing.cancel()
         for client in self._coordinator_clients:

@@ -136,17 +136,18 @@ class ClusterConnection:
         hook: EventHook | None,
         on_waiting: OnWaiting | None,
     ) -> RunResult:
-        try:
-            return await self._run(run_id, task, budget, hook, on_waiting)
-        except asyncio.CancelledError:
-            # The caller may try again with a new run, so this one must have stopped by then. A
-            # second cancellation does not end the task.
-            if not self.cluster.is_closed:
-                suspension = asyncio.create_task(self._suspend(run_id))
-                self._suspensions.add(suspension)
-                suspension.add_done_callback(self._suspensions.discard)
-                await asyncio.wait([suspension], timeout=SUSPEND_S)
-            raise
+        with self.cluster.waiting_caller():
+            try:
+                return await self._run(run_id, task, budget, hook, on_waiting)
+            except asyncio.CancelledError:
+                # The caller may try again with a new run, so this one must have stopped by then. A
+                # second cancellation does not end the task.
+                if self.cluster.is_connected:
+                    suspension = asyncio.create_task(self._suspend(run_id))
+                    self._suspensions.add(suspension)
+                    suspension.add_done_callback(self._suspensions.discard)
+                    await asyncio.wait([suspension], timeout=SUSPEND_S)
+                raise
 
     async def _suspend(self, run_id: str) -> None:
         try:
