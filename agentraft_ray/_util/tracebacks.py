@@ -8,7 +8,7 @@ import subprocess
 import sys
 import sysconfig
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -81,9 +81,7 @@ def text_of(error: BaseException) -> str:
 
     A long traceback is shortened to its beginning and end.
     """
-    trace = traceback.TracebackException.from_exception(error, limit=-_MAX_FRAMES, compact=True)
-    _drop_package_frames(trace)
-    text = _encodable("".join(trace.format()).strip())
+    text = _encodable(_formatted(error, _MAX_FRAMES, traceback.TracebackException.format))
     if len(text) > _MAX_SEARCHED_CHARS:  # Searching a long text for secrets is slow.
         text = text[: _MAX_SEARCHED_CHARS // 2] + text[-_MAX_SEARCHED_CHARS // 2 :]
     text = masked(text, error)
@@ -184,12 +182,24 @@ def _one_line(error: BaseException, max_chars: int) -> str:
         return f"{type(error).__name__}: {message}: {', '.join(listed)}"
     # Truncate twice. Searching a long text for secrets is slow, but a secret that is truncated
     # before the search would not be recognized.
-    message = _truncate(
-        "".join(traceback.format_exception_only(error)).strip() + _stderr_tail(error), 4 * max_chars
-    )
+    message = _formatted(error, 0, traceback.TracebackException.format_exception_only)
+    message = _truncate(message + _stderr_tail(error), 4 * max_chars)
     message = _truncate(masked(message, error), max_chars)
     location = location_of(error)
     return f"{message} ({location})" if location else message
+
+
+def _formatted(
+    error: BaseException,
+    frames: int,
+    lines: Callable[[traceback.TracebackException], Iterable[str]],
+) -> str:
+    try:
+        trace = traceback.TracebackException.from_exception(error, limit=-frames, compact=True)
+    except Exception:  # noqa: BLE001 - before Python 3.11.9, an error of `__getattr__` escapes
+        return f"{type(error).__name__}: {error}"
+    _drop_package_frames(trace)
+    return "".join(lines(trace)).strip()
 
 
 def _stderr_tail(error: BaseException) -> str:

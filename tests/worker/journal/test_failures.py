@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import io
 import json
@@ -146,3 +147,18 @@ async def test_error_with_broken_attributes_ends_its_step(method: str) -> None:
 
     result = await run_with_answers(coordinator_for(step), *["error"] * (method == "once"))
     assert result.error_kind == "MaxRetriesExceeded"
+
+
+async def test_error_that_cannot_be_inspected_ends_its_step() -> None:
+    class Opaque(Exception):
+        def __getattribute__(self, name: str) -> object:
+            if name == "__cause__":
+                raise KeyError(name)
+            return super().__getattribute__(name)
+
+    def step(ctx: StepContext) -> None:
+        raise Opaque
+
+    result = await asyncio.wait_for(run_with_answers(coordinator_for(step)), 20)
+    assert result.error_kind == "MaxRetriesExceeded"
+    assert "Opaque" in str(result.error)
