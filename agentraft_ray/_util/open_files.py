@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import resource
 
 # With a higher limit, subprocesses are slow to close inherited descriptors.
 _MAX_OPEN_FILES = 65_536
+_EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
+
+
+def is_exhaustion(error: BaseException) -> bool:
+    """Return whether a system call has failed because too many files or threads are open."""
+    if type(error) is RuntimeError:
+        return str(error) == "can't start new thread"
+    return isinstance(error, OSError) and error.errno in _EXHAUSTED
 
 
 def raise_open_file_limit() -> int:

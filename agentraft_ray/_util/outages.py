@@ -29,6 +29,7 @@ from agentraft_ray._util.model_errors import (
     kind_of_response,
     status_of_code,
 )
+from agentraft_ray._util.open_files import is_exhaustion
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind
 
@@ -334,6 +335,8 @@ def outage_of(
     if found is None:
         return None
     kind, was_sent = found[1]
+    if found[1] == _UNSENT and any(map(is_exhaustion, causes_of(error, ignored))):
+        kind = FaultKind.OVERLOADED  # Unlike BUSY, this proves that an effect has sent nothing.
     return Outage(kind, was_sent is False, endpoint or _endpoint_of(found[0]))
 
 
@@ -384,6 +387,9 @@ def _code_of(error: BaseException) -> str:
 def _classify(error: BaseException) -> _Classification | None:
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
+    # Too many runs are in progress here, so a batch lowers its concurrency.
+    if type(error) in (OSError, RuntimeError) and is_exhaustion(error):
+        return FaultKind.BUSY, False
     # The aiohttp transport of httpx raises these even after it has sent the request.
     is_from_aiohttp = type(error.__cause__).__module__.startswith("aiohttp")
     if is_from_aiohttp and type(error).__name__ in ("ConnectError", "ConnectTimeout"):
