@@ -18,7 +18,15 @@ from agentraft_ray._providers.registry import PROVIDERS, VLLM
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.encoded_media import with_markers
-from agentraft_ray._values.file import File, attached_file, is_text, read_parts
+from agentraft_ray._values.file import (
+    MAX_TEXT_BYTES,
+    File,
+    attached_file,
+    check_size,
+    is_text,
+    read_content,
+    read_parts,
+)
 from agentraft_ray._values.mail import MailFile, is_mail
 from agentraft_ray._values.media_types import EXTENSIONS, MAIL, PDF, TEXT, Attachment, has_pages
 from agentraft_ray.errors import InvalidFile
@@ -29,7 +37,6 @@ Content = str | Sequence[str | Attachment]
 _MAX_LOADED_BYTES = 64_000_000  # A request in flight holds several copies of these bytes.
 _MAX_LOADING = 4
 _MAX_CACHED_BYTES = 64_000_000
-_MAX_FILE_BYTES = 1_000_000_000
 _MAX_LARGE_IMAGES = 20  # Anthropic accepts more images only if they have at most 2,000 pixels.
 _PAGE_TOKENS = 3_000  # Providers charge for both the image and the text of a page.
 
@@ -87,8 +94,12 @@ def unpack_file(file: File) -> Sequence[str | File]:
         InvalidFile: The file or one of its attachments is empty, unsupported or too large.
         FileUnavailable: The file cannot be read.
     """
-    if file.size_bytes > _MAX_FILE_BYTES or (file.media_type == TEXT and not is_text(file)):
-        raise InvalidFile(f"{file!r} is too large for a model. Divide it into several files.")
+    check_size(file)
+    if file.media_type == TEXT and not is_text(file):
+        raise InvalidFile(
+            f"{file!r} is too large for a model: a text must have at most {MAX_TEXT_BYTES:,} "
+            f"bytes, got {file.size_bytes:,}. Divide it into several files."
+        )
     if has_pages(file.media_type):
         return [file]
     if file.media_type not in (TEXT, MAIL):
@@ -173,7 +184,7 @@ def _fit(files: list[File], limits: FileLimits, name: str) -> list[Sequence[Atta
             and file.size_bytes <= free_bytes
             and pages.is_portable_pdf(file)
         ):
-            pdfs[at] = Attachment(pages.read_content(file), PDF, counts[at])
+            pdfs[at] = Attachment(read_content(file), PDF, counts[at])
             free_bytes -= file.size_bytes
     count = sum(counts) - sum(pdf.pages for pdf in pdfs.values())
     if count > limits.images:

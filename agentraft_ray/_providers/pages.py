@@ -12,7 +12,7 @@ import re
 import threading
 import unicodedata
 from collections.abc import Hashable, Iterator
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import pypdfium2
 from cachetools import LRUCache, cached
@@ -21,7 +21,7 @@ from pypdfium2 import raw
 
 from agentraft_ray._util.display import format_count
 from agentraft_ray._values.decoders import open_image, open_pdf, page_count
-from agentraft_ray._values.file import File
+from agentraft_ray._values.file import File, open_document, read_content
 from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.errors import InvalidFile
 
@@ -65,16 +65,15 @@ def _key(file: File, *options: Hashable) -> Hashable:
     return file.digest, file.location, options  # A file itself may hold its content.
 
 
-@cached(LRUCache(_CACHE_BYTES, len), _key, condition=threading.Condition())
-def read_content(whole: File) -> bytes:
-    """Return the content of a document, which all its parts share."""
-    return whole.read()
+@cached(LRUCache(_CACHED_COUNTS), lambda it: _key(it.whole), condition=threading.Condition())
+def _count_pages(file: File) -> int:
+    with open_document(file) as stream:
+        return page_count(stream, file.media_type, repr(file))
 
 
-@cached(LRUCache(_CACHED_COUNTS), _key, condition=threading.Condition())
 def page_numbers(file: File) -> range:
     """Return the numbers of a file's pages, counted from 1. Raises `InvalidFile`."""
-    count = page_count(read_content(file.whole), file.media_type, repr(file))
+    count = _count_pages(file)
     if file.pages and file.pages[-1] > count:
         raise InvalidFile(
             f"{file!r} has only {format_count(count, 'page')}. Split the document again."
@@ -87,7 +86,8 @@ def is_portable_pdf(file: File) -> bool:
     """Return whether a provider that reads PDFs accepts this file. Raises `InvalidFile`."""
     if file.media_type != PDF or file.pages:
         return False
-    with open_pdf(data := read_content(file), repr(file)) as document:
+    data = read_content(file)
+    with open_pdf(io.BytesIO(data), repr(file)) as document:
         for index in range(document.pages):
             with document.locked_page(index):  # Loading a page checks it.
                 pass
@@ -105,16 +105,16 @@ def page_images(file: File, fit: Fit) -> tuple[Attachment, ...]:
     Raises:
         InvalidFile: The file is corrupt or encrypted, or has content that cannot be shown.
     """
-    data = read_content(file.whole)
     pages = _render_pages if file.media_type == PDF else _frames
-    with _DECODING:
-        return tuple(pages(file, data, fit))
+    numbers = page_numbers(file)
+    with open_document(file) as stream, _DECODING:
+        return tuple(pages(file, numbers, stream, fit))
 
 
-def _render_pages(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
-    with open_pdf(data, repr(file)) as document:
-        document.show_fields(number - 1 for number in page_numbers(file))
-        for number in page_numbers(file):
+def _render_pages(file: File, numbers: range, stream: IO[bytes], fit: Fit) -> Iterator[Attachment]:
+    with open_pdf(stream, repr(file)) as document:
+        document.show_fields(number - 1 for number in numbers)
+        for number in numbers:
             with document.locked_page(number - 1) as page:
                 _check_glyphs(page, f"Page {number} of {file!r}")
                 size = page.get_size()
@@ -152,15 +152,16 @@ def _check_glyphs(page: Any, name: str) -> None:
                 )
 
 
-def _frames(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
-    with open_image(data, file.media_type, repr(file)) as image:
-        for number in page_numbers(file):
+def _frames(file: File, numbers: range, stream: IO[bytes], fit: Fit) -> Iterator[Attachment]:
+    with open_image(stream, file.media_type, repr(file)) as image:
+        for number in numbers:
             image.seek(number - 1)
             _repair_color_table(image)
-            if len(data) <= fit.kept_bytes and _is_portable(image, fit):
+            if file.size_bytes <= fit.kept_bytes and _is_portable(image, fit):
                 image.draft(None, (1, 1))
                 image.load()  # Decoding checks the file.
-                yield Attachment(data, file.media_type)
+                stream.seek(0)
+                yield Attachment(stream.read(), file.media_type)
             else:
                 yield _fit_image(image, fit)
 

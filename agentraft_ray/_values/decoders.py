@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import io
 import threading
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import IO, Any
 
 import pypdfium2
 from PIL import Image
@@ -64,11 +63,11 @@ def _rename_field(page: Any, position: int, name: str) -> None:
 
 
 @contextlib.contextmanager
-def open_pdf(data: bytes, name: str) -> Iterator[Pdf]:
+def open_pdf(stream: IO[bytes], name: str) -> Iterator[Pdf]:
     """Yield a PDF. Any error becomes `InvalidFile`."""
     with _decoding(name, PDF):
         with _PDFIUM, _unsupported_features() as features:
-            document = Pdf(data)
+            document = Pdf(stream)
         try:
             with _PDFIUM:
                 if raw.FPDF_UNSP_DOC_PORTABLECOLLECTION in features:
@@ -100,23 +99,23 @@ def _unsupported_features() -> Iterator[list[int]]:
 
 
 @contextlib.contextmanager
-def open_image(data: bytes, media_type: str, name: str) -> Iterator[Image.Image]:
+def open_image(stream: IO[bytes], media_type: str, name: str) -> Iterator[Image.Image]:
     """Yield an image that is not decoded yet. Any error becomes `InvalidFile`."""
     if media_type == HEIF:
         with importing_extra("Reading a HEIC image", "heic"):
             import pillow_heif  # noqa: PLC0415 - optional dependency
         pillow_heif.register_heif_opener()
     formats = [EXTENSIONS[media_type]]
-    with _decoding(name, media_type), Image.open(io.BytesIO(data), formats=formats) as image:
+    with _decoding(name, media_type), Image.open(stream, formats=formats) as image:
         yield image
 
 
-def page_count(data: bytes, media_type: str, name: str) -> int:
+def page_count(stream: IO[bytes], media_type: str, name: str) -> int:
     """Return the number of pages of a PDF or an image, or raise `InvalidFile`."""
     if media_type == PDF:
-        with open_pdf(data, name) as document:
+        with open_pdf(stream, name) as document:
             return document.pages
-    with open_image(data, media_type, name) as image:
+    with open_image(stream, media_type, name) as image:
         # The further frames of a camera's JPEG are previews and depth maps.
         return 1 if image.format == "MPO" else getattr(image, "n_frames", 1)
 

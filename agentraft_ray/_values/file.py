@@ -9,12 +9,17 @@ import io
 import os
 import socket
 import stat
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple, final
 
+from cachetools import LRUCache, cached
+
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.object_stores import open_object, remote_url
+from agentraft_ray._util.open_files import is_exhaustion
+from agentraft_ray._values.large_files import LargeFile
 from agentraft_ray._values.mail import Html, MailFile, is_mail, unpack_mail
 from agentraft_ray._values.media_types import (
     MAIL,
@@ -24,10 +29,21 @@ from agentraft_ray._values.media_types import (
     detect_media_type,
     has_pages,
 )
+from agentraft_ray._values.shared_content import (
+    MIN_SHARED_BYTES,
+    Reference,
+    SharedContent,
+    WithinValue,
+    refer_to_content,
+)
 from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile, MissingExtra
 
 _CHUNK_BYTES = 1024 * 1024
-_MAX_TEXT_BYTES = 20_000_000  # No model's context holds more.
+MAX_TEXT_BYTES = 20_000_000  # No model's context holds more.
+_CACHE_BYTES = 64_000_000
+_SMALL_BYTES = 4_000_000  # Reading this much again costs less than rendering a page.
+MAX_FILE_BYTES = 1_000_000_000
+MAX_PARTS = 100_000
 
 
 class _Content(NamedTuple):
@@ -56,9 +72,14 @@ class File:
 
     _pages: range | None = None
     _name = ""  # The name of a mail's attachment is not stored.
+    # A part keeps its document at hand, in one of these two forms.
+    _shared: SharedContent | None = None
+    _large: LargeFile | None = None
 
     def __init__(self, source: str | os.PathLike[str] | bytes) -> None:
-        self._source = source if isinstance(source, bytes) else _location_of(os.fspath(source))
+        self._source: str | bytes | Reference = (
+            source if isinstance(source, bytes) else _location_of(os.fspath(source))
+        )
         self._known: _Content | None = None
 
     @property
@@ -94,7 +115,7 @@ class File:
         return self._content.media_type
 
     def split(self, pages: int) -> list[File]:
-        """Return the consecutive parts of a PDF or an image. This call reads the file.
+        """Return the consecutive parts of a PDF or an image. This call blocks.
 
         Models and reviewers see only a part's pages, which are rendered from the original. A record
         that crosses a boundary is divided between two parts.
@@ -104,17 +125,26 @@ class File:
 
         Raises:
             InvalidConfig: `pages` is not a positive integer.
-            InvalidFile: The file is corrupt or encrypted.
+            InvalidFile: The file is corrupt or encrypted, or has over 1 GB or 100,000 parts.
             FileUnavailable: The file cannot be read.
         """
         if type(pages) is not int or pages < 1:
             raise InvalidConfig(f"pages must be a positive integer, got {pages!r}.")
+        check_size(self)
         if not has_pages(self.media_type):
             return [self]
         with importing_extra("Splitting a file", "files"):
             from agentraft_ray._values.decoders import page_count  # noqa: PLC0415
 
-        numbers = self._pages or range(1, page_count(self.read(), self.media_type, repr(self)) + 1)
+        numbers = self._pages
+        if numbers is None:
+            with open_document(self) as stream:
+                numbers = range(1, page_count(stream, self.media_type, repr(self)) + 1)
+        if len(numbers) > MAX_PARTS * pages:
+            raise InvalidFile(
+                f"{self!r} must be split into at most {MAX_PARTS:,} parts, got {len(numbers):,} "
+                f"pages. Raise pages={pages}, or divide the file."
+            )
         return [with_pages(self, numbers[at : at + pages]) for at in range(0, len(numbers), pages)]
 
     def read(self) -> bytes:
@@ -122,7 +152,7 @@ class File:
 
         Raises:
             FileUnavailable: The location cannot be read, or holds other content by now.
-            InvalidFile: The file is a part, which has no content of its own.
+            InvalidFile: The file has over 1 GB, or is a part, which has no content of its own.
         """
         if self._pages is not None:
             raise InvalidFile(
@@ -131,13 +161,15 @@ class File:
             )
         if isinstance(self._source, bytes):
             return self._source
+        if not isinstance(self._source, str):
+            assert self._shared is not None
+            return self._shared.read(self._source)
+        check_size(self)
         expected = self._content
         with self._open() as stream:
             data = stream.read(expected.size_bytes + 1)
         if hashlib.sha256(data).hexdigest() != expected.digest:
-            raise FileUnavailable(
-                f"{self!r} has changed since it was submitted. Restore it, or submit it again."
-            )
+            raise _changed_error(self)
         return data
 
     @property
@@ -156,10 +188,13 @@ class File:
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[IO[bytes]]:
+        source = self.location or self.whole.read()
         try:
-            with _open_stream(self._source) as stream:
+            with _open_stream(source) as stream:
                 yield stream
         except OSError as error:
+            if is_exhaustion(error):  # The file is not at fault, so the step waits.
+                raise
             remedy = (
                 "Check the URL, and give every node credentials for it."
                 if "://" in self.location
@@ -171,6 +206,19 @@ class File:
                 f"{self!r} cannot be read on {socket.gethostname()}: {reason}. {remedy}"
             ) from error
 
+    def __copy__(self) -> File:
+        other = object.__new__(File)
+        vars(other).update(vars(self))
+        return other
+
+    def __deepcopy__(self, memo: object) -> File:
+        return self.__copy__()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return a state that needs neither this process nor a store."""
+        state = {**vars(self), "_shared": None, "_large": None}
+        return state | {"_source": self.location or self.whole.read()}
+
     def __eq__(self, other: object) -> bool:
         return self.digest == other.digest if isinstance(other, File) else NotImplemented
 
@@ -179,7 +227,7 @@ class File:
 
     def __repr__(self) -> str:
         name = self.location or self._name
-        shown = repr(name) if name else f"<{len(self._source):,} bytes>"
+        shown = repr(name) if name else f"<{_size_without_reading(self):,} bytes>"
         return f"File({shown}, {page_label(self)})" if self._pages else f"File({shown})"
 
 
@@ -192,9 +240,77 @@ def as_file(value: File | bytes | bytearray | memoryview) -> File:
     return value if isinstance(value, File) else File(bytes(value))
 
 
+def check_size(file: File) -> None:
+    """Raise `InvalidFile` for a file that is too large to load, split or show to a model."""
+    if (size_bytes := _size_without_reading(file)) > MAX_FILE_BYTES:
+        raise InvalidFile(
+            f"{file!r} is too large: a file must have at most {MAX_FILE_BYTES:,} bytes, got "
+            f"{size_bytes:,}. Divide it into several files, or read its `location` in a stream."
+        )
+
+
+def _size_without_reading(file: File) -> int:
+    if file._known is not None:
+        return file._known.size_bytes
+    with file._open() as stream:
+        return stream.seek(0, os.SEEK_END)
+
+
+@cached(
+    LRUCache(_CACHE_BYTES, len),
+    lambda whole: (whole.digest, whole.location),
+    condition=threading.Condition(),
+)
+def read_content(whole: File) -> bytes:
+    """Return the content of a document, which its parts, voters and judges share."""
+    return whole.read()
+
+
+@contextlib.contextmanager
+def open_document(file: File) -> Iterator[IO[bytes]]:
+    """Yield the checked content of a file's whole document, for reading some of its pages.
+
+    Raises:
+        FileUnavailable: The location cannot be read, or holds other content by now.
+    """
+    if not file.location:
+        yield io.BytesIO(file.whole.read())
+        return
+    if file.size_bytes <= _SMALL_BYTES:
+        yield io.BytesIO(read_content(file.whole))
+        return
+    large = file._large = LargeFile.get(file._content.digest, file.location)
+    if "://" in file.location:
+        with large.lock:
+            if (downloaded := large.open_copy()) is None:
+                with file._open() as remote:
+                    large.download(remote, file.size_bytes)
+                downloaded = large.open_copy()
+        if downloaded is None:
+            raise _changed_error(file)
+        with downloaded:
+            yield downloaded
+        return
+    with file._open() as local:
+        if not large.is_unchanged(local):
+            raise _changed_error(file)
+        try:
+            yield local
+        finally:
+            # A file that is overwritten meanwhile yields wrong pages, or seems to be corrupt.
+            if not large.is_unchanged(local):
+                raise _changed_error(file)
+
+
+def _changed_error(file: File) -> FileUnavailable:
+    return FileUnavailable(
+        f"{file!r} has changed since it was submitted. Restore it, or submit it again."
+    )
+
+
 def is_text(file: File) -> bool:
     """Return whether `read_text` applies to a file."""
-    return file.media_type == TEXT and file.size_bytes <= _MAX_TEXT_BYTES
+    return file.media_type == TEXT and file.size_bytes <= MAX_TEXT_BYTES
 
 
 def read_text(file: File) -> str:
@@ -248,7 +364,24 @@ def page_label(file: File) -> str:
 def stored_form(file: File) -> list[Any]:
     """Return the data that a log stores for a file."""
     pages = (file.pages.start, file.pages.stop) if file.pages else ()
-    return [file._source, *file._content, *pages]
+    return [file.location or _stored_content(file), *file._content, *pages]
+
+
+def shares_content(file: File) -> bool:
+    """Return whether a file is a part whose document may be stored once for all parts."""
+    return bool(file.pages) and not file.location and file.size_bytes >= MIN_SHARED_BYTES
+
+
+def _stored_content(file: File) -> bytes | Reference:
+    refer_to = refer_to_content.get()
+    if refer_to is None or not shares_content(file):
+        return file.whole.read()
+    # Only a value that stays in its tree of runs may keep the reference with which it came.
+    if isinstance(file._source, list) and file._source and not isinstance(refer_to, WithinValue):
+        return file._source
+    data = file.whole.read()
+    reference = refer_to(SharedContent.get(file._content.digest, len(data), data))
+    return data if reference is None else reference
 
 
 def restored_file(stored: list[Any]) -> File:
@@ -257,6 +390,10 @@ def restored_file(stored: list[Any]) -> File:
     file._source = stored[0]
     file._known = _Content(*stored[1:4])
     file._pages = range(*stored[4:]) if stored[4:] else None
+    if shares_content(file):
+        data = stored[0] if isinstance(stored[0], bytes) else None
+        file._shared = SharedContent.get(file._known.digest, file.size_bytes, data)
+        file._source = [] if data else stored[0]
     return file
 
 
@@ -267,7 +404,7 @@ def _detect(stream: IO[bytes], name: str) -> str:
         return media_type
     stream.seek(0)
     with contextlib.suppress(ValueError):
-        if all(isinstance(part, str) for part in unpack_mail(stream.read(_MAX_TEXT_BYTES))):
+        if all(isinstance(part, str) for part in unpack_mail(stream.read(MAX_TEXT_BYTES))):
             return TEXT
     return MAIL
 

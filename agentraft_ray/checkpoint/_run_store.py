@@ -31,6 +31,7 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken, digest
+from agentraft_ray._values.shared_content import blob_sources
 from agentraft_ray.checkpoint._encryption import Cipher, EncryptingCipher, configured_cipher
 from agentraft_ray.checkpoint._key_record import (
     KEY_FIELD,
@@ -397,6 +398,7 @@ class RunStore(ABC):
             InvalidConfig: The object is already in use with another key, or without a key.
         """
         cipher = cipher or self.cipher
+        blob_sources.add(self)
         if cipher is not self._cipher:
             earlier = self._own_keys.data if self._own_keys else None
             try:
@@ -405,6 +407,13 @@ class RunStore(ABC):
             except KeyMismatch as error:
                 raise InvalidConfig(f"This store object is already in use. {error}") from None
         return cipher
+
+    def find_blob(self, run_id: str, digest: bytes) -> bytes | None:
+        """Return the decrypted blob with a digest, or None. This implements `BlobSource`."""
+        for name in self.cipher.blob_names(digest):
+            if (stored := self.blob_blocking(run_id, name)) is not None:
+                return self.cipher.decrypt_blob(run_id, name, stored)
+        return None
 
     async def check_key(self, *, records: bool = True) -> bytes:
         """Check once that this object's cipher may write to the store.

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 import pypdfium2
 from cachetools import LRUCache, cached
 
-from agentraft_ray._providers.pages import page_numbers, read_content
+from agentraft_ray._providers.pages import page_numbers
 from agentraft_ray._values.decoders import open_pdf
-from agentraft_ray._values.file import File
+from agentraft_ray._values.file import File, open_document
 
 Box = tuple[float, float, float, float]
 """The left, top, right and bottom edges, as shares of the displayed page."""
@@ -105,7 +105,7 @@ def _spellings(value: str) -> Iterator[str]:
 )
 def _extract_lines(file: File) -> list[Line]:
     lines: list[Line] = []
-    with open_pdf(read_content(file.whole), repr(file)) as document:
+    with open_document(file) as stream, open_pdf(stream, repr(file)) as document:
         for index, number in enumerate(page_numbers(file)):
             with document.locked_page(number - 1) as page:
                 lines += _join_pieces(list(_pieces(page, index)))

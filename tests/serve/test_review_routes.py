@@ -9,6 +9,7 @@ import pytest
 
 from agentraft_ray import File, Pipeline, Step, Vote, wrap
 from agentraft_ray._providers import pages
+from agentraft_ray._values.file import read_content
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.verifier import CallableVerifier
 from tests.browser.receipts import read, write_receipts
@@ -145,7 +146,7 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert place.status_code == 403
         assert (await get("/v1/batches/b/rows")).json()["rows"][0]["disputed"] == ["date", "total"]
         (moved / "receipt-02.pdf").write_text("A secret")
-        for cached in (pages.read_content, pages.page_images):
+        for cached in (read_content, pages.page_images):
             cached.cache_clear()
         assert "has changed" in (await get(own)).json()["detail"]
 

@@ -27,6 +27,8 @@ from agentraft_ray._result import EFFECTS_NOTE, RunResult
 from agentraft_ray._util.identity import child_record_id, is_batch_run
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.content import files_in
+from agentraft_ray._values.file import File, shares_content
 from agentraft_ray._worker.child_runs import (
     ChildMode,
     ChildRequest,
@@ -45,6 +47,7 @@ from agentraft_ray._worker.journal.experiments import ExperimentInterceptor, sto
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.journal.recording import encode_actions
 from agentraft_ray._worker.journal.scopes import agent_step
+from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -55,6 +58,7 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
+from agentraft_ray.pipeline import Task
 
 __all__ = ["ChildCall"]
 
@@ -275,6 +279,7 @@ class ChildCall(StepCall):
         await history.ledger()
         while True:
             earlier = await self._identify()
+            await self._share_documents(earlier)
             is_final = earlier is not None and self._is_final(earlier)
             revision = None
             if earlier and (self._replaces or not self._is_resumed(earlier)):
@@ -298,6 +303,27 @@ class ChildCall(StepCall):
             return status, "resume"
         # A fork shares its children with its origin.
         return status, "retry" if status.was_started or is_forked or self.ctx.keys_of else "start"
+
+    async def _share_documents(self, earlier: CallRecorded | None) -> None:
+        """Let the parts in the child's task refer to one copy of their document in this run."""
+        task = self._child.task
+        if not isinstance(task, Task) or not any(
+            map(shares_content, files_in(task.inputs, (File,)))
+        ):
+            return
+        execution = self.execution
+        if earlier is not None:
+            stored = await execution.use_logs(lambda logs: logs.tasks([earlier.name]))
+            # A child of 0.8 is identified by a task with the whole document.
+            if earlier.name in stored and not stored[earlier.name].identity:
+                return
+        try:
+            with execution.documents.sharing() as documents:
+                record = task_record(task, execution.limits)
+        except AgentRaftError:
+            return  # The child's start reports it.
+        await execution.documents.write(documents, execution.write_later)
+        self._child = dataclasses.replace(self._child, task=record)
 
     async def _prepare_start(self, earlier: CallRecorded | None, revision: Revision | None) -> None:
         """Account for the step's earlier effects, if the child may perform new ones."""

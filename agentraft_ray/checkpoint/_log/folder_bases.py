@@ -14,6 +14,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import folders_in
 from agentraft_ray._values.folders.bases import Base, Reference, current_keeper
 from agentraft_ray._values.folders.value import base_of
+from agentraft_ray._values.shared_content import blob_sources
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log_reader import read_blob
 from agentraft_ray.checkpoint._run_store import RunStore
@@ -35,6 +36,7 @@ class RunBlobs:
         self._store = store
         self._cipher = cipher
         self._loaded: dict[bytes, bytes] = {}
+        blob_sources.add(store)  # It may have been reopened.
 
     def __call__(self, wanted: bytes) -> bytes | None:
         if wanted in self._loaded:

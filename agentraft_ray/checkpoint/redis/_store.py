@@ -32,6 +32,7 @@ from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray._values.shared_content import blob_sources
 from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
@@ -462,6 +463,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def close(self) -> None:
         """Finish the calls in flight and close all connections. The store can be reopened."""
+        blob_sources.discard(self)
         await self._schedule.stop()
         self._archived.clear_caches()
         await self._calls.close()

@@ -28,7 +28,8 @@ from agentraft_ray import (
     llm,
     wrap,
 )
-from agentraft_ray._providers import ProviderConfig, pages
+from agentraft_ray._providers import ProviderConfig
+from agentraft_ray._values.file import read_content
 from agentraft_ray.batch import AsyncBatch, list_batches
 from agentraft_ray.batch._quality.trained_rows import add_rows, content_keys
 from agentraft_ray.checkpoint._holds import _sweep_experiment, sweep
@@ -461,7 +462,7 @@ async def test_experiment_reads_the_files_of_a_folder(
 
         # Without the input, an edited or deleted file must not count against the new version.
         (folder / "a.pdf").unlink()
-        pages.read_content.cache_clear()  # As in another process.
+        read_content.cache_clear()  # As in another process.
         found = await batch("Classify it: {file}", None).experiment()
         assert (found.old.shipped, found.new.shipped, found.new.failed) == (1, 1, 0)
 
