@@ -9,7 +9,7 @@ from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER, names_in, value_of
-from agentraft_ray.verifier._base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput, outputs_by_name
 
 __all__ = ["NO_RUBRIC", "Rubric"]
 
@@ -42,7 +42,7 @@ class Rubric:
         Raises:
             InvalidConfig: A placeholder is unknown or ambiguous.
         """
-        outputs = dict(request.history) if self._names else {}
+        outputs = outputs_by_name(request) if self._names else {}
         try:
             return tuple(
                 (_title(name), visible(render(value_of(name, request.task, outputs))))

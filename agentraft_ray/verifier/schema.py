@@ -7,7 +7,7 @@ import json
 import re
 import sys
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from decimal import Decimal
 from functools import partial
 from typing import Any, NamedTuple
@@ -319,8 +319,11 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
         )
     # Use an explicit registry, because the default one would fetch an unknown $ref over the
     # network.
-    exact = jsonschema.validators.extend(kind, {"multipleOf": _multiple_of})
-    validator = exact(schema, registry=REGISTRY, format_checker=formats)
+    keywords = {"multipleOf": _multiple_of, "uniqueItems": _unique_items}
+    exact = jsonschema.validators.extend(kind, keywords)
+    # At a reference to the root, `$schema` would select the library's own keywords again.
+    root = {name: value for name, value in schema.items() if name != "$schema"}
+    validator = exact(root, registry=REGISTRY, format_checker=formats)
 
     def flaws(data: Any) -> list[_Flaw]:
         errors = sorted(
@@ -351,6 +354,23 @@ def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
         and not is_multiple(value, step)
     ):
         yield ValidationError(f"the value is not a multiple of {step}")
+
+
+def _unique_items(_: Any, is_required: Any, value: Any, __: Any) -> Iterator[Any]:
+    """Check ``uniqueItems`` by hash. jsonschema compares each pair of objects."""
+    from jsonschema import ValidationError  # noqa: PLC0415
+
+    if is_required and isinstance(value, list) and len(set(map(_json_key, value))) < len(value):
+        yield ValidationError("the array has equal items")
+
+
+def _json_key(value: Any) -> Hashable:
+    """Return a key that equal JSON values share: 1 equals 1.0, but not true."""
+    if isinstance(value, dict):
+        return frozenset((name, _json_key(item)) for name, item in value.items())
+    if isinstance(value, list | tuple):
+        return tuple(map(_json_key, value))
+    return (bool, value) if isinstance(value, bool) else value
 
 
 def _flaw_of(error: Any) -> _Flaw:

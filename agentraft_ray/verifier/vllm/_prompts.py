@@ -17,7 +17,7 @@ from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import leaves, windows
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._placeholders import plain_value, values_named
-from agentraft_ray.verifier._base import VerifyInput
+from agentraft_ray.verifier._base import VerifyInput, outputs_by_name
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
     CLASSES,
@@ -97,7 +97,7 @@ def named_values(request: VerifyInput, names: Sequence[str]) -> dict[str, Any]:
     """
     arguments = request.arguments
     others = [name for name in names if name not in arguments]
-    values = values_named(others, request.task, dict(request.history))
+    values = values_named(others, request.task, outputs_by_name(request))
     values |= {name: plain_value(arguments[name]) for name in names if name in arguments}
     return {name: values[name] for name in names if name in values}
 
