@@ -41,7 +41,7 @@ def init(directory: Path, printer: Printer) -> None:
         raise click.UsageError(f"{existing[0]} already exists. Choose another directory.")
     directory.mkdir(parents=True, exist_ok=True)
     for source, target in files.items():
-        target.write_text(source.read_text())
+        target.write_bytes(source.read_bytes())
         created.append(str(target))
     if printer.as_json:
         printer.document({"directory": str(directory), "files": created})

@@ -11,6 +11,7 @@ import click
 from agentraft_ray._cli.kubernetes_job import run_until_signal
 from agentraft_ray._cli.options import check_outputs
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.text_files import read_text_file
 from agentraft_ray.cluster.kubernetes._objects import Manifest
 from agentraft_ray.cluster.kubernetes._operator import OperatorSettings, run_operator
 from agentraft_ray.cluster.kubernetes._render import render_batch, render_components
@@ -146,7 +147,7 @@ def _from_yaml(file: Path) -> list[Manifest]:
     with importing_extra("agentraft kubernetes", "kubernetes"):
         import yaml  # noqa: PLC0415 - --help must work without the extra
     try:
-        return [item for item in yaml.safe_load_all(file.read_bytes()) if item is not None]
+        return [item for item in yaml.safe_load_all(read_text_file(file)) if item is not None]
     except yaml.YAMLError as error:
         raise InvalidConfig(f"{file} must be valid YAML: {error}") from None
 

@@ -13,6 +13,7 @@ from agentraft_ray._cli.options import open_client
 from agentraft_ray._cli.output import FAILED, OK, Printer
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray._util.text_files import MAX_SAVED_BYTES, read_text_file
 from agentraft_ray.client import AuditReport, Client, RunFilter
 from agentraft_ray.client._log_check import audit_file
 from agentraft_ray.client._summaries import listed_runs
@@ -84,7 +85,7 @@ async def _audit_runs(
     if file is not None:
         from agentraft_ray._settings import create_cipher  # noqa: PLC0415
 
-        text = file.read_text()  # noqa: ASYNC240 - no other task is running
+        text = read_text_file(file, MAX_SAVED_BYTES)
         return _Findings([await audit_file(text, create_cipher(deployment))], {}, 0)
     async with open_client(deployment) as client:
         wanted, unlisted = await _all_runs(client) if is_all else (list(run_ids), 0)

@@ -14,6 +14,7 @@ import msgspec
 from agentraft_ray._cli.options import Command
 from agentraft_ray._providers.registry import VLLM, split_model
 from agentraft_ray._serving.settings import PROGRAM_OPTIONS
+from agentraft_ray._util.text_files import read_text_file
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 from agentraft_ray.pipeline._prompt import TRAINED, may_abstain
@@ -169,14 +170,17 @@ def _urls_in_environment(models: list[str]) -> dict[str, str]:
     }
 
 
-def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
+def _read_schema(path: Path) -> dict[str, Any]:
+    text = read_text_file(path)
     try:
-        template = prompt.read_text("utf-8-sig")
-        output = None if schema is None else {**json.loads(schema.read_bytes())}
-    except (ValueError, TypeError) as error:
-        raise InvalidConfig(
-            f"--prompt must be UTF-8 text, and --schema must be a JSON object: {error}"
-        ) from None
+        return {**json.loads(text)}
+    except (ValueError, TypeError, RecursionError) as error:
+        raise InvalidConfig(f"--schema must be a JSON object, but {path} is not: {error}") from None
+
+
+def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
+    template = read_text_file(prompt)
+    output = None if schema is None else _read_schema(schema)
     models = list(options.pop("models"))
     # A cluster's workers may lack the variable, and would send the rows to the provider instead.
     urls = _urls_in_environment(models)

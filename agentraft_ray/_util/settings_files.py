@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.script_location import script_directory, working_directory
+from agentraft_ray._util.text_files import NotText, read_text_file
 from agentraft_ray.errors import InvalidConfig
 
 CONFIG_FILE = "agentraft.toml"
@@ -149,14 +150,19 @@ def _resolve_path(path: object, directory: Path) -> object:
 def _read(file: Path) -> dict[str, Any] | None:
     """Return the settings in a file, or None for a `pyproject.toml` without our table."""
     try:
-        data = file.read_bytes()
         if file.name != _PROJECT_FILE:
-            return _parse_toml(data)
-        return _parse_toml(data).get("tool", {}).get("agentraft") if b"agentraft" in data else None
-    except (OSError, tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+            return _parse_toml(read_text_file(file))
+        try:
+            text = read_text_file(file)
+        except NotText:  # A fault in an unrelated project's file must not stop this program.
+            if b"agentraft" in file.read_bytes():
+                raise
+            return None
+        return _parse_toml(text).get("tool", {}).get("agentraft") if "agentraft" in text else None
+    except (OSError, tomllib.TOMLDecodeError) as error:
         raise InvalidConfig(f"The settings file {file} must be readable TOML: {error}") from None
 
 
 @functools.lru_cache(maxsize=8)
-def _parse_toml(data: bytes) -> dict[str, Any]:
-    return tomllib.loads(data.decode())
+def _parse_toml(text: str) -> dict[str, Any]:
+    return tomllib.loads(text)

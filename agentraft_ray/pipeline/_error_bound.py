@@ -13,6 +13,7 @@ import msgspec
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._util.stored_format import FORMAT, other_format
+from agentraft_ray._util.text_files import MAX_SAVED_BYTES, read_text_file
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult, score_of
 
@@ -93,7 +94,7 @@ class ErrorBound:
                 another release.
         """
         try:
-            contents = msgspec.json.decode(Path(path).read_bytes())
+            contents = msgspec.json.decode(read_text_file(path, MAX_SAVED_BYTES))
             found = msgspec.convert(contents, cls)
         except (OSError, msgspec.MsgspecError) as error:
             raise InvalidConfig(

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 
 from agentraft_ray._settings import LayeredSettings
+from agentraft_ray._util.text_files import read_text_file
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.cluster._pipeline_references import with_settings
 from agentraft_ray.errors import InvalidConfig
@@ -160,7 +161,7 @@ def load_tokens(settings: ServeSettings) -> Tokens:
     if settings.tokens_file is None:
         return Tokens(())
     try:
-        return read_tokens(settings.tokens_file.read_text(), str(settings.tokens_file))
+        return read_tokens(read_text_file(settings.tokens_file), str(settings.tokens_file))
     except OSError as error:
         raise InvalidConfig(
             f"The tokens file {settings.tokens_file} cannot be read: {error.strerror}"

@@ -13,6 +13,7 @@ import msgspec
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.ray_jobs import require_permanent
+from agentraft_ray._util.text_files import MAX_SAVED_BYTES, read_text_file
 from agentraft_ray.batch._columns.schema import concat_tables, data_frame
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
@@ -68,7 +69,9 @@ class EvaluationReport:
             InvalidConfig: The file cannot be read or is not a report.
         """
         try:
-            return cls(msgspec.json.decode(Path(path).read_bytes(), type=_Saved).evaluation)
+            return cls(
+                msgspec.json.decode(read_text_file(path, MAX_SAVED_BYTES), type=_Saved).evaluation
+            )
         except (OSError, msgspec.DecodeError) as error:
             raise InvalidConfig(
                 f"cannot load {path} as the JSON report of an evaluation: {error}."
