@@ -113,6 +113,8 @@ async def list_rows(
 async def count_causes(table: BatchTable) -> dict[str, int]:
     """Count the failed, cancelled and waiting rows by cause, most frequent first."""
     counts: Counter[str] = Counter()
+    if (head := await table.head()).is_rest_cancelled and head.unread_rows:
+        counts["RunCancelled"] = head.unread_rows
     async for entries in table.scan(("waiting", "failed", "cancelled")):
         counts.update(entry.cause for entry in entries)
     return dict(counts.most_common())

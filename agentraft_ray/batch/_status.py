@@ -41,14 +41,17 @@ async def read_status(client: Client, table: BatchTable, *, refreshes: bool = Fa
 
 def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     """Return the status that a head describes. `is_driven` is True if a process runs the batch."""
-    counts = head.counts
+    counts = head.counts.copy()
+    outcomes = head.outcomes.copy()
+    counts["cancelled" if head.is_rest_cancelled else "pending"] += head.unread_rows
+    outcomes["cancelled" if head.is_rest_cancelled else "unfinished"] += head.unread_rows
     if head.is_read:
         total = head.size
     elif head.expected is None:
         total = None
     else:
         total = max(head.size, head.expected)
-    pending = counts["pending"] + (total or head.size) - head.size
+    pending = counts["pending"]
     state: BatchState = "waiting" if counts["waiting"] else "finished"
     has_work = pending or counts["running"] or not head.is_read
     if head.pause is not None and (has_work or counts["waiting"]):
@@ -83,7 +86,7 @@ def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         succeeded=counts["succeeded"],
         failed=counts["failed"],
         cancelled=counts["cancelled"],
-        outcomes=head.outcomes.copy(),
+        outcomes=outcomes,
         blocked_actions=head.blocked_actions,
         blocked_rows=head.blocked_rows,
         input_changed=head.changed,

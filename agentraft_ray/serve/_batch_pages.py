@@ -25,9 +25,12 @@ from agentraft_ray._values.disputes import items_of
 from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.batch import AsyncBatch, BatchRow, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._exporting.row_reading import build_row, read_rows
-from agentraft_ray.batch._queries import select_rows
+from agentraft_ray.batch._quality.collecting import check_may_run
+from agentraft_ray.batch._queries import build_selection, select_rows
 from agentraft_ray.batch._rows.bulk import find_bulk_waits
 from agentraft_ray.batch._rows.outcomes import refresh
+from agentraft_ray.batch._rows.unread import restore_unread
+from agentraft_ray.batch._running.cancellation import cancel_unstarted
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.history import ENDINGS, Period
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
@@ -160,6 +163,16 @@ class BatchPages(AsyncBatch):
 
         return await table.transact(store)
 
+    async def cancel_unstarted(self, filters: RowFilter) -> int:
+        """Cancel all selected rows that are unread or have no run, and return their number."""
+        table = BatchTable(self._client.logs, self.name)
+        check_may_run(self.name, await table.head())
+        return await cancel_unstarted(await build_selection(self._context, table, filters))
+
+    async def restore_unread(self, filters: RowFilter) -> int:
+        """Make the cancelled rows that are unread pending again, if they are selected."""
+        return await restore_unread(BatchTable(self._client.logs, self.name), filters)
+
     async def read_history(self) -> CoursePage:
         """Return the outcomes, duration and cost of the rows, in the order in which they ended."""
         head = await BatchTable(self._client.logs, self.name).head()
@@ -169,9 +182,11 @@ class BatchPages(AsyncBatch):
         """Group the waiting, failed and cancelled rows."""
         counts = Counter[tuple[RowStatus, str]]()
         examples = dict[tuple[RowStatus, str], str]()
-        async for entries in BatchTable(self._client.logs, self.name).scan(
-            ("waiting", "failed", "cancelled")
-        ):
+        table = BatchTable(self._client.logs, self.name)
+        if (head := await table.head()).is_rest_cancelled and head.unread_rows:
+            counts["cancelled", "RunCancelled"] = head.unread_rows
+            examples["cancelled", "RunCancelled"] = "The row was cancelled before it started."
+        async for entries in table.scan(("waiting", "failed", "cancelled")):
             for entry in entries:
                 counts[entry.status, entry.cause] += 1
                 examples.setdefault((entry.status, entry.cause), entry.reason)

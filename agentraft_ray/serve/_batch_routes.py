@@ -72,6 +72,19 @@ class RowSelection(BaseModel):
     )
     start: Position = Field(0, description="The `next` value of the previous response.")
 
+    def filters(self) -> RowFilter:
+        """Return the fields as a filter, or raise Refusal if none is given."""
+        filters = RowFilter(
+            positions=self.positions, status=self.status, cause=self.cause, stale=self.stale
+        )
+        if all(value is None for value in filters.values()):
+            raise Refusal(
+                422,
+                "invalid",
+                "The request must select rows with positions, status, cause or stale.",
+            )
+        return filters
+
 
 class RowRetry(RowSelection):
     """The rows to run again."""
@@ -322,6 +335,7 @@ async def retry_batch_rows(
             positions=positions,
             status=among,
         )
+        result.rows += await batch.restore_unread(selection.filters())
     return RowsQueued(**dict(result), plan=plans[0])
 
 
@@ -331,8 +345,17 @@ async def retry_batch_rows(
 async def cancel_batch_rows(
     principal: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
 ) -> RowsChanged:
-    """Cancel rows that have not ended. Input rows that have not been read are unaffected."""
+    """Cancel rows that have not ended.
+
+    Without `positions`, the first request cancels all selected rows that have not started, however
+    many they are. The pending rows include those that the batch has not read yet.
+    """
     runs: dict[int, str | None] = {}
+    unstarted = 0
+    if selection.positions is None and not selection.start:
+        check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+        async with services.heavy.one(principal.name):
+            unstarted = await batch.cancel_unstarted(selection.filters())
 
     async def collect(entry: Entry, run_id: str | None) -> None:
         runs[entry.position] = None if entry.status == "pending" else run_id
@@ -340,7 +363,7 @@ async def cancel_batch_rows(
     result = await _for_each(
         services, principal, batch, selection, ("pending", "running", "waiting"), collect
     )
-    result.rows = await batch.cancel(by=principal.name, positions=list(runs))
+    result.rows = unstarted + await batch.cancel(by=principal.name, positions=list(runs))
     for run_id in filter(None, runs.values()):
         if not await services.client.has_ended(run_id):
             await services.notify(run_id)
@@ -453,16 +476,7 @@ async def _for_each(
 
     `act` returns None, or the reason why it skipped the row.
     """
-    filters = RowFilter(
-        positions=selection.positions,
-        status=selection.status,
-        cause=selection.cause,
-        stale=selection.stale,
-    )
-    if all(value is None for value in filters.values()):
-        raise Refusal(
-            422, "invalid", "The request must select rows with positions, status, cause or stale."
-        )
+    filters = selection.filters()
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     skipped = []
     async with services.heavy.one(principal.name):

@@ -126,14 +126,16 @@ def resolve_statuses(filters: RowFilter, among: Collection[RowStatus]) -> list[R
     return [status for status in among if status in wanted]
 
 
-def may_select_unread(filters: RowFilter, size: int) -> bool:
+def may_select_unread(filters: RowFilter, size: int, status: RowStatus = "pending") -> bool:
     """Return True if a filter without ids may match a new row after the first `size` rows."""
     positions = filters.get("positions")
     return (
-        bool(resolve_statuses(filters, ["pending"]))
+        bool(resolve_statuses(filters, [status]))
+        and filters.get("outcome") != "cancelled_after_effect"
+        and filters.get("cause") in (None, "", "RunCancelled" if status == "cancelled" else "")
         and filters.get("ids") is None
         and (positions is None or any(int(position) >= size for position in positions))
-        and not any(map(filters.get, ("cause", "changed", "stale", "blocked", "wrong")))
+        and not any(map(filters.get, ("changed", "stale", "blocked", "wrong")))
     )
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 
 from agentraft_ray._providers import ProviderConfig
-from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._context import BatchContext
@@ -19,15 +19,16 @@ from agentraft_ray.batch._rows.bulk import change_rows
 from agentraft_ray.batch._rows.limits import pause
 from agentraft_ray.batch._rows.outcomes import FINISHED, GONE
 from agentraft_ray.batch._rows.revisions import cancel_entry
-from agentraft_ray.batch._rows.selection import RowFilter, may_select_unread
+from agentraft_ray.batch._rows.selection import RowFilter, Selection
+from agentraft_ray.batch._rows.unread import cancel_unread
 from agentraft_ray.batch._status import read_status
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._holds import delete_with_runs
 from agentraft_ray.client import Client
 from agentraft_ray.client._provider_jobs import discard_jobs
 from agentraft_ray.errors import InvalidConfig, RunNotFound
 
-__all__ = ["cancel_rows", "delete_batch"]
+__all__ = ["cancel_rows", "cancel_unstarted", "delete_batch"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -51,20 +52,35 @@ async def cancel_rows(context: BatchContext, table: BatchTable, filters: RowFilt
 
     head = await table.head()
     check_may_run(context.name, head)
-    if all(value is None for value in filters.values()):
-        if not head.is_read or await table.is_driven(head):
-            await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
-    elif not head.is_read and may_select_unread(filters, head.size):
-        raise InvalidConfig(
-            f"Batch {context.name!r} has read only {format_count(head.size, 'row')}, and the "
-            "filter may select later ones, so no row was changed. Run the batch without those "
-            "rows in its input, cancel known rows by id, or cancel the whole batch."
-        )
+    is_whole = all(value is None for value in filters.values())
+    if is_whole and (not head.is_read or await table.is_driven(head)):
+        await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
     among: list[RowStatus] = ["pending", "running", "waiting", "cancelled"]
     selection = await build_selection(context, table, filters, among, requires_ids=True)
-    count = await change_rows(context.client, selection, cancel_row)
+    count = await cancel_unstarted(selection)
+    count += await change_rows(context.client, selection, cancel_row)
     await cancel_unwanted(context.client, table, _list_job_servers(context))
     return count
+
+
+async def cancel_unstarted(selection: Selection) -> int:
+    """Cancel the selected rows that are unread or have no run, and return their number."""
+    table = selection.table
+    count = await cancel_unread(table, selection.filters)
+    if "pending" not in selection.statuses:
+        return count
+    pending = dataclasses.replace(selection, statuses=["pending"])
+    positions = [it.position async for chunk in pending.chunks() for it in chunk if not it.has_run]
+    # A driver skips cancelled rows, so in its own order it would start the rows just ahead.
+    for stop in range(len(positions), 0, -CHUNK_ROWS):
+        chunk = positions[max(0, stop - CHUNK_ROWS) : stop]
+        entries = await table.update_many([(at, _cancel_if_unstarted) for at in chunk])
+        count += sum(entry.status == "cancelled" for entry in entries)
+    return count
+
+
+def _cancel_if_unstarted(_: Head, entry: Entry) -> Entry | None:
+    return None if entry.has_run else cancel_entry(entry)
 
 
 async def delete_batch(context: BatchContext, table: BatchTable) -> None:

@@ -30,6 +30,7 @@ from agentraft_ray.batch._rows.limits import unpause
 from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.batch._rows.selection import RowFilter
+from agentraft_ray.batch._rows.unread import restore_unread
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.batch._running.commands import BatchCommand
 from agentraft_ray.batch._running.driver import BatchDriver
@@ -100,6 +101,8 @@ class CommandExecutor:
             if command.undone:
                 await self._mark_undone(table, command)
             await planner.apply()
+            if command.filters is not None and not command.redo.step:
+                await restore_unread(table, command.filters)
             if coordinator is None or version is None:
                 planner.check_complete()
                 return await read_status(context.client, table)
@@ -325,6 +328,9 @@ def _note_start(
                 head.sample_end = sample_end  # A sample that lacks rows is not random.
             head.sample_size = command.sample
             others = () if input_id == _WHOLE else {*head.unread} - {input_id, _UNPLANNED}
+            # This input takes the place of the others, with the rows that were cancelled there.
+            cancelled = (it if it in others else input_id for it in head.cancelled_inputs)
+            head.cancelled_inputs = tuple(dict.fromkeys(cancelled))
             head.unread = (*others, input_id)
             head.expected = None if others or command.sample else reader.total
 

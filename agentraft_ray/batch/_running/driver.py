@@ -49,7 +49,7 @@ from agentraft_ray.batch._rows.outcomes import (
     refresh,
     wait_cause,
 )
-from agentraft_ray.batch._rows.revisions import register_row
+from agentraft_ray.batch._rows.revisions import cancel_entry, register_row
 from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.stage_watch import check_stages_at_end
 from agentraft_ray.batch._rows.versions import PipelineVersion
@@ -332,18 +332,20 @@ class BatchDriver:
 
     # --- finding rows ---
 
-    async def _register(self, chunks: _Chunks) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
+    async def _register(
+        self, chunks: _Chunks, input_id: str = ""
+    ) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
         is_first = True
         async for rows in chunks:
             if is_first:
                 await check_ids(self._table, rows[0])
             is_first = False
-            entries = await self._table.transact(partial(_register, rows))
+            entries = await self._table.transact(partial(_register, rows, input_id))
             yield list(zip(rows, entries, strict=True))
 
     async def _read_new_rows(self, chunks: _Chunks, input_id: str) -> AsyncIterator[list[RowTask]]:
         """Yield the rows of the input that need a first run, and then mark the input as read."""
-        async for pairs in self._register(chunks):
+        async for pairs in self._register(chunks, input_id):
             yield [
                 RowTask(entry, row.task)
                 for row, entry in pairs
@@ -876,11 +878,15 @@ class BatchDriver:
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 
 
-async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[Entry]:
+async def _register(
+    rows: Sequence[InputRow], input_id: str, transaction: Transaction
+) -> list[Entry]:
     """Add a block of rows, and return their entries."""
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
         entry = register_row(old, row, transaction.head.size)
+        if old is None and input_id in transaction.head.cancelled_inputs:
+            entry = cancel_entry(entry)
         entry = (transaction.add if old is None else transaction.put)(entry)
         if entry.cause == "DuplicateId" and entry.id is not None and transaction.head.erased:
             [first] = await transaction.find([key_of(transaction.head.salt, entry.id)])

@@ -129,9 +129,7 @@ async def test_part_does_not_complete_another_input(programs: Programs, allow: A
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "filters", [{"status": "pending"}, {"where": bool}, {"positions": [9]}, {"ids": [9]}]
-)
+@pytest.mark.parametrize("filters", [{"where": bool}, {"positions": [9]}, {"ids": [9]}])
 async def test_cancel_rejects_a_filter_for_unread_rows(programs: Programs, filters: Any) -> None:
     await interrupt(programs, tickets(4, amount=1))
     with pytest.raises(InvalidConfig, match="no row was changed"):
