@@ -17,9 +17,9 @@ from agentraft_ray._cli.output import clean, describe_action, item_id
 from agentraft_ray._protocol.waits import DecisionKind, WaitSubject
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray._values.exact_json import exact_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._exporting.export import FORMULA
-from agentraft_ray.checkpoint._log.edits import exact_json
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import (

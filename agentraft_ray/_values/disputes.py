@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.display import format_count
+from agentraft_ray._values.cells import STANDARD, Cell, read_cell
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
@@ -80,8 +81,8 @@ class Draft(NamedTuple):
     def with_answers(self, answers: Mapping[str, Any]) -> Any:
         """Return the record with new values for all disputed fields, and for any others.
 
-        Fields are named by `path_text`. Text is read in the type of its field. None removes an
-        item of a list, and the indexes after a list's end add items.
+        Fields are named by `path_text`. Text or a `Cell` is read in the type of its field. None
+        removes an item of a list, and the indexes after a list's end add items.
 
         Raises:
             InvalidConfig: A dispute has no answer, a field is unknown, or a text is invalid.
@@ -161,10 +162,12 @@ def _resolve_answer(name: str, answer: Any, offered: Sequence[Any], shape: Shape
                 f"{name} has {format_count(len(offered), 'choice')}, got index {answer.index}."
             )
         return offered[answer.index]
-    answer = decode_output(encode_output(answer))
-    if isinstance(answer, str) and answer not in offered:
+    is_cell = isinstance(answer, Cell)
+    notation = answer.notation if is_cell else STANDARD
+    answer = decode_output(encode_output(answer.content if is_cell else answer))
+    if (is_cell or isinstance(answer, str)) and answer not in offered:
         text = next((value for value in offered if isinstance(value, str)), None)
-        answer = shape.of(text).parse(name, answer)
+        answer = read_cell(answer, shape.of(text), notation, name)
     # Prefer the offered form of the value, such as a Decimal for a float.
     key = equality_digest(answer)
     return next((value for value in offered if equality_digest(value) == key), answer)

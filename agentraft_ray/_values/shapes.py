@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
-import math
 import re
 import typing
 from collections import abc
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Literal
 
@@ -20,7 +18,6 @@ from agentraft_ray._values.annotations import UNIONS, bare, is_typed_dict, requi
 from agentraft_ray._values.classes import find_similar_classes
 from agentraft_ray._values.file import FILE_TYPES
 from agentraft_ray._values.folders.value import Folder
-from agentraft_ray.errors import InvalidConfig
 
 FieldKind = Literal["text", "number", "boolean", "date", "record", "list", "fixed"]
 
@@ -31,6 +28,8 @@ _TYPES: dict[Any, str] = {
     float: "number",
     Decimal: "decimal",
     dt.date: "date",
+    dt.datetime: "datetime",
+    dt.time: "time",
     dict: "object",
     **dict.fromkeys((list, tuple, set, frozenset, abc.Sequence), "array"),
     **dict.fromkeys((*FILE_TYPES, Folder), "file"),
@@ -41,9 +40,8 @@ _KINDS: dict[str, FieldKind] = {
     "array": "list",
     "file": "fixed",
     **dict.fromkeys(("date", "date string"), "date"),
-    **dict.fromkeys(("integer", "number", "decimal"), "number"),
+    **dict.fromkeys(("integer", "number", "decimal", "any number"), "number"),
 }
-_EXAMPLES = {"number": "1234.50", "boolean": "true", "date": "2026-01-31"}
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _MAX_DEPTH = 4  # The number of nested classes. It also ends recursive types.
 _MAX_OPTIONS = 300
@@ -54,7 +52,8 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The type of a value, as far as it is known.
 
     Attributes:
-        type: A type of JSON Schema, "decimal", "date", "date string", "file", or "" if unknown.
+        type: A type of JSON Schema, "decimal", "date", "datetime", "time", "date string", "file",
+            "any number" for a whole number that may become a fraction, or "" if unknown.
         empty: Whether a field without a value is "null" or "omitted". "" if it needs a value.
         options: The only valid values, if the type lists them.
         parts: The fields of a record by name, or the items of a list under "".
@@ -105,6 +104,8 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         """Return the shape with the type of a value, unless the value is null."""
         if value is None:
             return self
+        if type(value) is int and self.type != "integer" and not self.options:
+            return replace(self, type="any number")
         is_date = isinstance(value, str) and _ISO_DATE.fullmatch(value)
         return replace(self, type="date string" if is_date else _TYPES.get(type(value), ""))
 
@@ -135,31 +136,6 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
             for name, part in self.parts.items()
             if part.empty != "omitted"
         }
-
-    def parse(self, name: str, text: str) -> Any:
-        """Read the text of a field, or raise InvalidConfig."""
-        kind = self.kind
-        word = text.strip().lower()
-        if not word:
-            return text if self.type.endswith("string") and not self.empty else None
-        if self.options or kind not in _EXAMPLES or self.type == "date string":
-            return next((one for one in self.options if str(one) == text), text)
-        with suppress(msgspec.DecodeError, ValueError, ArithmeticError):
-            return self._scalar(word)
-        raise InvalidConfig(
-            f"{name or 'the value'} must be a {kind} such as {_EXAMPLES[kind]}, got {text!r:.100}."
-        )
-
-    def _scalar(self, word: str) -> Any:
-        if self.type == "date":
-            return dt.date.fromisoformat(word)
-        if self.type == "boolean":
-            return msgspec.json.decode(word, type=bool)
-        if not math.isfinite(number := Decimal(word)):
-            raise ValueError(word)
-        if self.type == "decimal":
-            return number
-        return int(number) if self.type == "integer" and int(number) == number else float(number)
 
     def encode(self) -> bytes:
         """Return the stored form, or b"" if the shape is unknown or too large."""

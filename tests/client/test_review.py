@@ -561,7 +561,7 @@ async def test_fields_are_read_in_the_types_of_a_json_schema() -> None:
         async with wrap(Step("read", read, needs_approval=True)) as coordinator:
             await coordinator.run(Task("t", id="r"))
             with pytest.raises(InvalidConfig, match="tip must be a number"):
-                await coordinator.accept("r", "read", fields={"tip": "1,5"})
+                await coordinator.accept("r", "read", fields={"tip": "1,5 EUR"})
             answers = {"tip": "1.5", "tax": "", "lines[0].count": "2"}
             await coordinator.accept("r", "read", fields=answers)
             assert (await coordinator.resume("r")).output == {"tip": 1.5, "lines": [{"count": 2}]}

@@ -345,7 +345,9 @@ async def test_json_schema_applies_to_merged_records_and_answers() -> None:
         async with wrap(Step("read", read, vote=vote), store="memory") as coordinator:
             assert set(await disputed(coordinator)) == set("wxyz")
             answers = {"w": None, "x": "1", "y": "1"}
-            assert await resolved(coordinator, answers | {"z": "typo"}) is None
+            with pytest.raises(AgentRaftError, match="z must be one of 1, 2"):
+                await resolved(coordinator, answers | {"z": "typo"})
+            assert await resolved(coordinator, answers | {"z": "1"}) is None
             assert [await resolved(coordinator, answers | {"z": "2"})] == xyz("112")
 
 
@@ -371,7 +373,7 @@ async def test_wait_names_an_invalid_answer() -> None:
     assert "invalid edit" in str((await coordinator.resume("run")).error)
 
 
-@pytest.mark.parametrize("text", ["nan", "inf", "1e999", "1,5", "true"])
+@pytest.mark.parametrize("text", ["nan", "inf", "1e999", "1,5,0", "true"])
 async def test_answer_for_a_number_must_be_a_finite_number(text: str) -> None:
     coordinator = voting({"x": 1.5}, {"x": 2.5}, kind=dict[str, float])
     await disputed(coordinator)

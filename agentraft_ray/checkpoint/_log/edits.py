@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections import Counter
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.command_types import Edit
@@ -17,31 +15,13 @@ from agentraft_ray._protocol.records import abbreviate
 from agentraft_ray._values.codec import Kept, decode_output, output_as_json
 from agentraft_ray._values.comparison import file_locations
 from agentraft_ray._values.content import fields_of, leaves
+from agentraft_ray._values.exact_json import exact_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log, plain_text
 from agentraft_ray.errors import OutputMismatch
 
 _MAX_PROBLEM_CHARS = 2_000
-
-
-def exact_json(text: str) -> object:
-    """Parse JSON, or raise `msgspec.DecodeError` if it is invalid or a part would be lost."""
-
-    def check_keys(pairs: list[tuple[str, object]]) -> None:
-        for key, count in Counter(key for key, _ in pairs).items():
-            if count > 1:
-                raise msgspec.DecodeError(f"the key {key!r:.100} is repeated")
-
-    def check_number(digits: str) -> None:
-        with contextlib.suppress(ArithmeticError):
-            if Decimal(digits) == Decimal(repr(float(digits))):
-                return
-        raise msgspec.DecodeError(f"{digits:.100} would be rounded. Put a decimal in quotes.")
-
-    value = msgspec.json.decode(text)  # msgspec is stricter, but has no hook for keys.
-    json.loads(text, object_pairs_hook=check_keys, parse_float=check_number)
-    return value
 
 
 def edit_json(value: object) -> str:
