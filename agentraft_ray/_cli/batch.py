@@ -686,7 +686,10 @@ class _Job:
             raise click.UsageError("Pass either a pipeline or --prompt.")
         try:
             last = with_client(
-                self._deployment, lambda client: last_definition(client, self._name), follows=True
+                self._deployment,
+                lambda client: last_definition(client, self._name),
+                follows=True,
+                needs_data=not (pipeline or self._prompt),
             )
         except BatchNotFound:
             if not pipeline and not self._prompt:

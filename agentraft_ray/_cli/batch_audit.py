@@ -10,10 +10,12 @@ import click
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
 from agentraft_ray._cli.coordinators import connect_or_launch
+from agentraft_ray._cli.held_rows import hold_rows
 from agentraft_ray._cli.options import cluster_option, json_option, store_options, with_client
 from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._cli.prompt_options import engine_option
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
+from agentraft_ray._util.tables.base import Columns
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -199,15 +201,16 @@ async def _coordinator(
 
 
 async def _read_answers(client: Client, name: str, file: str, column: str) -> dict[Any, Any]:
-    from agentraft_ray.batch._reading.sources import open_source  # noqa: PLC0415 - slow import
+    from agentraft_ray.batch._reading.input import text_of_id  # noqa: PLC0415 - slow import
+    from agentraft_ray.batch._reading.sources import open_source  # noqa: PLC0415
 
     ids = (await BatchTable(client.logs, name).head()).settings.id_column or "id"
+    source = open_source(file, Columns((ids, column), lambda name: name in (ids, column)))
     answers: dict[Any, Any] = {}
-    source = open_source(file, lambda name: name in (ids, column))
-    for number, row in enumerate(source.records, 1):
-        if not isinstance(row, dict) or not row.keys() >= {ids, column} or row[ids] in answers:
+    for _, row in hold_rows(enumerate(source.records, 1), file, (ids, column)):
+        if (row_id := text_of_id(row[ids])) in answers:
             raise InvalidConfig(
-                f"Row {number} of {file} must have {column!r} and a unique {ids!r}."
+                f"Each {ids!r} in {file} must be unique, got {row_id!r:.100} twice."
             )
-        answers[row[ids]] = row[column]
+        answers[row_id] = row[column]
     return answers

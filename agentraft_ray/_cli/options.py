@@ -334,7 +334,7 @@ def impatient(deployment: ClusterSettings) -> ClusterSettings:
 
 @asynccontextmanager
 async def open_client(
-    deployment: ClusterSettings, *, follows: bool = False
+    deployment: ClusterSettings, *, follows: bool = False, needs_data: bool = True
 ) -> AsyncIterator[Client]:
     """Yield an open client for the configured store.
 
@@ -357,11 +357,12 @@ async def open_client(
     if directory is None or directory.is_dir():
         store = create_store(deployment if follows else impatient(deployment))
     else:
-        click.echo(
-            f"There is no store in {directory}. If your runs are elsewhere, change to their "
-            "project's directory, or pass --directory or --store.",
-            err=True,
-        )
+        if needs_data:
+            click.echo(
+                f"There is no store in {directory}. If your runs are elsewhere, change to their "
+                "project's directory, or pass --directory or --store.",
+                err=True,
+            )
         store = InMemoryCheckpointStore()
     client = Client(store, create_cipher(deployment), lease_ttl_s=deployment.lease_ttl_s)
     try:
@@ -373,12 +374,16 @@ async def open_client(
 
 
 def with_client(
-    deployment: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
+    deployment: ClusterSettings,
+    work: Callable[[Client], Awaitable[T]],
+    *,
+    follows: bool = False,
+    needs_data: bool = True,
 ) -> T:
     """Return the result of `work` with an open client. See `open_client`."""
 
     async def call() -> T:
-        async with open_client(deployment, follows=follows) as client:
+        async with open_client(deployment, follows=follows, needs_data=needs_data) as client:
             return await work(client)
 
     return asyncio.run(call())

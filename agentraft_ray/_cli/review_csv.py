@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 import uuid
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
+from agentraft_ray._cli.held_rows import hold_rows
 from agentraft_ray._cli.output import clean, describe_action, item_id
 from agentraft_ray._protocol.waits import DecisionKind, WaitSubject
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray._util.tables.base import Columns, is_blank
+from agentraft_ray._util.tables.delimited import csv_line, escape_cell
+from agentraft_ray._util.tables.files import file_at, read_table
+from agentraft_ray._values.cells import STANDARD, Cell, Notation, column_notation, is_retyped
 from agentraft_ray._values.exact_json import exact_json
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._exporting.export import FORMULA
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import (
@@ -35,9 +37,8 @@ _COLUMNS = (
     "id cause batch row_id pipeline step goal inputs earlier effects question finding disputes "
     "candidates output choices decision value note"
 ).split()
-# Apostrophes before a formula are escaped too, so that the escape can be undone exactly.
-_NEEDS_ESCAPE = re.compile(f"'*(?:{FORMULA.pattern})")
-_MAX_FIELD_CHARS = 2**31 - 1
+_REQUIRED = ("id", "decision", "value")
+_OPTIONAL = ("output", "note")
 _MAX_CELL_UNITS = 32_000  # An Excel cell holds 32,767 UTF-16 code units.
 _MAX_PROBLEMS = 20
 
@@ -117,16 +118,13 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
     count = 0
     with open_private(path, "x") as file:
         file.reconfigure(encoding="utf-8-sig", newline="")  # type: ignore[attr-defined]
-        writer = csv.DictWriter(file, _COLUMNS, quoting=csv.QUOTE_ALL)
-        writer.writeheader()
+        file.write(csv_line(_COLUMNS))
         async for entry in client.reviews.entries(wanted):
             try:
                 cells = _cells(await client.reviews.item(entry.wait.run_id, entry.wait.id))
             except WaitEnded:
                 continue
-            writer.writerow(
-                {name: _escape_cell(_truncate_to_cell(text)) for name, text in cells.items()}
-            )
+            file.write(csv_line(_truncate_to_cell(cells.get(name, "")) for name in _COLUMNS))
             count += 1
     return count
 
@@ -186,16 +184,18 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
     problems = list[str]()
     seen = set[str]()
     valid: list[tuple[str, Decision, str]] = []
-    for number, row in _decided_rows(path):
-        name = _unescape_cell(row["id"])
-        mark = digest_of_parts(*(row[key].encode() for key in ("id", "decision", "value"))).hex()[
-            :24
-        ]
+    rows = _decided_rows(path)
+    saved_notation = column_notation(cells["value"] for _, cells in rows)
+    for number, cells in rows:
+        row = {column: _cell_text(cell) for column, cell in cells.items()}
+        notation = saved_notation if isinstance(cells["value"], str) else STANDARD
+        name = row["id"] = row["id"].strip()
+        mark = digest_of_parts(*(row[key].encode() for key in _REQUIRED)).hex()[:24]
         if name in seen:
             problems.append(f"row {number}: the item already has a decision in this file")
         seen.add(name)
         try:
-            if (decision := await _validate_decision(client, row, by, mark)) is None:
+            if (decision := await _validate_decision(client, row, notation, by, mark)) is None:
                 report.repeated.append(name)
             else:
                 valid.append((name, decision, f"{mark}-{uuid.uuid4().hex}"))
@@ -218,11 +218,11 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
 
 
 async def _validate_decision(
-    client: Client, row: dict[str, str], by: str, mark: str
+    client: Client, row: dict[str, str], notation: Notation, by: str, mark: str
 ) -> Decision | None:
     """Return a row's valid decision, or None if a command whose id starts with `mark` made it."""
     choice = row["decision"].strip().lower()
-    name, note = (_unescape_cell(row.get(column, "")) for column in ("id", "note"))
+    name = row["id"]
     run_id, wait_id = parse_item_id(name)
     run = await RunDecisions.read(client.logs, run_id)
     if any(first.id.startswith(mark) for first in run.about(wait_id)[:1]):
@@ -232,11 +232,11 @@ async def _validate_decision(
     if choice in item.wait.decisions and choice not in cells["choices"].split(", "):
         raise InvalidConfig(f"the item is too long for a spreadsheet. Use: agentraft review {name}")
     output, value = (
-        _unescape_cell(row.get(key, ""), cells["output"]) for key in ("output", "value")
+        _without_stale_escape(row[key], cells["output"]) for key in ("output", "value")
     )
     if choice == "reject":
         value = ""
-    elif output not in ("", value) and output.splitlines() != cells["output"].splitlines():
+    elif output not in ("", value) and not _is_unchanged(output, cells["output"]):
         raise InvalidConfig(
             f"{choice} would ignore the changed 'output' cell. Clear that cell. To change the "
             "output, put the new output in 'value'."
@@ -245,37 +245,35 @@ async def _validate_decision(
         raise InvalidConfig("the 'value' cell still has the invalid edit. Correct or clear it.")
     if "\r" not in format_value(item.merged):
         value = value.replace("\r\n", "\n")
-    decision = build_decision(item, choice, value or None, by, note)
+    decision = build_decision(item, choice, value or None, by, row["note"])
+    if isinstance(decision.value, Cell):
+        decision = replace(decision, value=Cell(decision.value.content, notation))
     await run.command(decision)
     return decision
 
 
-def _decided_rows(path: Path) -> list[tuple[int, dict[str, str]]]:
-    csv.field_size_limit(_MAX_FIELD_CHARS)
-    try:
-        with path.open(encoding="utf-8-sig", newline="") as file:
-            first = file.readline()
-            delimiter = max(",;\t", key=first.count)  # Spreadsheets use the locale's delimiter.
-            reader = csv.reader(chain([first], file), delimiter=delimiter, strict=True)
-            header = next(reader, [])
-            if any(header.count(name) != 1 for name in ("id", "decision", "value")):
-                raise ValueError("the columns id, decision and value must occur once")  # noqa: TRY301
-            rows = (
-                (number, dict(zip(header, cells, strict=True)))
-                for number, cells in enumerate(reader, 2)
-                if cells
-            )
-            return [(number, row) for number, row in rows if row["decision"].strip()]
-    except (csv.Error, ValueError) as error:
-        raise InvalidConfig(
-            f"{path} must be CSV in UTF-8 with rows of equal length: {error}"
-        ) from None
+def _decided_rows(path: Path) -> list[tuple[int, dict[str, Any]]]:
+    records = read_table(file_at(path), Columns((*_REQUIRED, *_OPTIONAL)))
+    return [*hold_rows(records, path, _REQUIRED, _OPTIONAL, keeps=_is_decided)]
 
 
-def _escape_cell(text: str) -> str:
-    return f"'{text}" if _NEEDS_ESCAPE.match(text) else text
+def _is_decided(row: dict[str, Any]) -> bool:
+    return not is_blank([row["decision"]])
 
 
-def _unescape_cell(text: str, exported: str = "") -> str:
-    """Remove a cell's escape, even if an edit of the `exported` text no longer needs the escape."""
-    return text.removeprefix("'") if any(map(_NEEDS_ESCAPE.match, (text, exported))) else text
+def _cell_text(cell: object) -> str:
+    """Return the text of a cell, which is typed in a workbook or in JSON."""
+    return "" if cell is None else format_value(json_value(cell))
+
+
+def _is_unchanged(saved: str, exported: str) -> bool:
+    """Return True if a cell differs from the exported text only as spreadsheets change it."""
+    return saved.strip().splitlines() == exported.strip().splitlines() or is_retyped(
+        saved, exported
+    )
+
+
+def _without_stale_escape(text: str, exported: str) -> str:
+    """Remove an escape that an edit of the `exported` text has kept, but no longer needs."""
+    was_escaped = escape_cell(exported).startswith("'") and not exported.startswith("'")
+    return text.removeprefix("'") if was_escaped else text

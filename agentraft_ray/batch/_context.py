@@ -61,6 +61,8 @@ class BatchContext:
     def merge_settings(self, stored: Head) -> BatchSettings:
         """Return the stored settings updated with the given ones, or raise InvalidConfig."""
         settings = replace(stored.settings, **self.settings)
+        if not stored.size:
+            settings = replace(settings, tidies_files=True)
         if stored.size and settings.id_column != stored.settings.id_column:
             raise InvalidConfig(
                 f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got "

@@ -14,7 +14,8 @@ import msgspec
 
 from agentraft_ray import Coordinator, Step, Verifier, Vote, llm, wrap
 from agentraft_ray._protocol.records import Answers, StageCounts
-from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._util.tables.base import Columns
+from agentraft_ray._util.tables.files import file_at, read_table
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, TrainingResult, train_verifier
@@ -66,9 +67,9 @@ class BatchRun:
 def read_rows(path: Path) -> list[Row]:
     """Return the rows for which both models gave a class. The output type stops the others."""
     rows = []
-    for number, line in numbered_lines(path):
+    for number, record in read_table(file_at(path), Columns(is_verbatim=True), "jsonl"):
         try:
-            rows.append(msgspec.json.decode(line, type=Row))
+            rows.append(msgspec.convert(record, Row))
         except msgspec.DecodeError as error:
             raise InvalidConfig(f"{path}, line {number}: {error}") from None
     return [row for row in rows if sum(one.output is not None for one in row.samples[:2]) == 2]

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier, Task
-from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
-from benchmarks.verifiers.actions.chats import trace_of_chat
+from benchmarks.verifiers.actions.chats import read_chats, trace_of_chat
 from examples import airline_guard
 from tests.guard.chats import answer, tool_call, user
 
@@ -58,8 +57,8 @@ async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None
 
 def test_truncated_gzip_file_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "chats.gz").write_bytes(gzip.compress(json.dumps(refund(5)).encode())[:-10])
-    with pytest.raises(InvalidConfig, match="complete gzip file"):
-        list(numbered_lines(tmp_path / "chats.gz"))
+    with pytest.raises(InvalidConfig, match="incomplete"):
+        list(read_chats(tmp_path / "chats.gz"))
 
 
 def test_chat_converter_matches_tool_results_by_id() -> None:

@@ -6,7 +6,6 @@ All functions in this module block.
 from __future__ import annotations
 
 import contextlib
-import csv
 import errno
 import json
 import os
@@ -21,6 +20,7 @@ from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._util.ray_jobs import require_permanent
+from agentraft_ray._util.tables.delimited import csv_line, mark_as_utf8
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._columns.column_types import cell_at
 from agentraft_ray.batch._columns.schema import concat_tables
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Exporter",
     "check_destination",
-    "csv_cell",
     "input_urls",
     "is_workbook",
     "list_replaced_names",
@@ -44,9 +43,6 @@ __all__ = [
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv", ".xlsx")
 _PART = re.compile(r"part-\d{5,}\.parquet")
-# Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
-FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
-_NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
 
@@ -61,14 +57,6 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
             "directory of Parquet files, end the path with a slash."
         )
     return suffix
-
-
-def csv_cell(value: object, *, escapes: bool = True) -> object:
-    """Return plain data as a CSV cell. With `escapes`, a spreadsheet evaluates no text."""
-    if isinstance(value, str) and escapes and FORMULA.match(value):
-        return value if _NEGATIVE_NUMBER.fullmatch(value) else f"'{value}"
-    is_json = isinstance(value, (list, dict, bool))
-    return json.dumps(value, ensure_ascii=False) if is_json else value
 
 
 def is_workbook(destination: str | os.PathLike[str]) -> bool:
@@ -186,13 +174,9 @@ class Exporter:
         else:
             paths: list[tuple[str, ...]] = [(name,) for name in self._results.inputs]
             paths += [path for path, _ in self._results.form.columns.values()]
-            csv.writer(file).writerows(
-                [self._csv_cell(cell_at(row, path)) for path in paths] for row in json_value(chunk)
-            )
+            for row in json_value(chunk):
+                file.write(csv_line((cell_at(row, path) for path in paths), escapes=self._escapes))
         return len(chunk)
-
-    def _csv_cell(self, value: object) -> object:
-        return csv_cell(value, escapes=self._escapes)
 
     def _start_file(self) -> IO[Any]:
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -215,7 +199,7 @@ class Exporter:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":
                 names = [*self._results.inputs, *self._results.form.columns]
-                csv.writer(self._file).writerow(map(self._csv_cell, names))
+                self._file.write(csv_line(names, escapes=self._escapes))
         return self._file
 
     def _write_group(self) -> None:
@@ -239,6 +223,8 @@ class Exporter:
         if not self._staged:
             self._start_file()
         self._end_file()
+        if self._suffix == ".csv" and self._escapes:
+            mark_as_utf8(self._staged[0])
         return self._staged
 
     def commit(self) -> None:

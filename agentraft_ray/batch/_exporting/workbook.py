@@ -16,6 +16,7 @@ from typing import IO, Any
 import xlsxwriter
 from xlsxwriter.exceptions import FileCreateError
 
+from agentraft_ray._util.tables.workbooks import RESULTS_SHEET
 from agentraft_ray.batch._columns.column_types import ITEM, ColumnType, cell_at, cell_text
 from agentraft_ray.batch._columns.schema import Record
 from agentraft_ray.batch._exporting.result_table import ResultTable
@@ -89,7 +90,7 @@ class _Sheet:
         self._book = book
         self._columns = list(kind.columns())
         self.size = 0
-        title = re.sub(r"[\[\]:*?/\\']", "_", name or "results")[-_MAX_NAME_CHARS:]
+        title = re.sub(r"[\[\]:*?/\\']", "_", name or RESULTS_SHEET)[-_MAX_NAME_CHARS:]
         # Excel reserves the name "History".
         self._sheet = book.add_worksheet(_unique(title, ["history", *book.sheetnames]))
         self._headers = list(first)
@@ -165,10 +166,7 @@ class _Sheet:
             raise self._too_large(at, f"{_MAX_CELL_CHARS:,} characters per cell")
         # With the format "@", text stays text when its cell is edited. Headers use their row's.
         style = self._format("@") if self.size else None
-        if re.fullmatch(r"(?s)<.+>", text):  # XlsxWriter takes some markup for its own rich text.
-            self._sheet.write_rich_string(self.size, at, text[0], text[1:-1], text[-1])
-        else:
-            self._sheet.write_string(self.size, at, text, style)
+        self._sheet.write_string(self.size, at, text, style)
 
     def _format(self, pattern: str) -> Any:
         if pattern not in self._formats:

@@ -276,7 +276,9 @@ class Planner:
                 await check_ids(self._table, rows[0])
             is_first = False
             positions = await self._table.find_positions([row.key for row in rows])
-            for row, rank in zip(rows, ranks, strict=False):
+            # A blank row stays only if it has run, so that its effects do not count as lost.
+            kept = [it for it in rows if not it.is_blank or (it.task and it.key in positions)]
+            for row, rank in zip(kept, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
                 position = positions.get(row.key)

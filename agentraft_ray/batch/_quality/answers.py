@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from datetime import date, datetime, time
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 from enum import Enum
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
@@ -16,7 +14,14 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray._values.agreement import BLANK, ComparedValue, Comparer, Key, compares_fields
 from agentraft_ray._values.alignment import align
-from agentraft_ray._values.classes import fold_text
+from agentraft_ray._values.cells import (
+    STANDARD,
+    UNDECIDED,
+    AmbiguousCell,
+    InvalidCell,
+    Notation,
+    read_cell,
+)
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
@@ -29,6 +34,7 @@ from agentraft_ray.pipeline import Task
 
 __all__ = [
     "UNKNOWN_STEP",
+    "AmbiguousAnswer",
     "Compare",
     "InvalidAnswer",
     "differing_fields",
@@ -58,6 +64,10 @@ class InvalidAnswer(InvalidConfig):
     """A known answer that no output of its step can equal."""
 
 
+class AmbiguousAnswer(InvalidAnswer):
+    """A known answer such as ``1.234``, whose meaning depends on the notation of its column."""
+
+
 async def matches_answer(
     output: Any,
     answer: Any,
@@ -67,12 +77,14 @@ async def matches_answer(
     *,
     is_exact: bool = False,
     shape: Shape = UNKNOWN,
+    notation: Notation = UNDECIDED,
 ) -> bool | None:
     """Return whether a step's output is right, or None if the answer is missing or unusable.
 
     `compare` receives the answer as it was read. By default, the answer is converted to the form of
     an output, and compared as in a vote, with the step's `Vote.key` if it has one. See
     `interpret_answer` for `is_exact`. The stored `shape` describes the output of an unknown step.
+    `notation` is that of the answer's column.
 
     Raises:
         InvalidConfig: `compare` has returned something other than a bool or None.
@@ -86,11 +98,11 @@ async def matches_answer(
         if verdict is not None and not isinstance(verdict, bool):
             raise InvalidConfig(f"compare must return True, False or None, got {verdict!r:.100}.")
         return verdict
-    typed, readings = interpret_answer(answer, output, step, is_exact=is_exact)
+    typed, readings = interpret_answer(answer, output, step, is_exact=is_exact, notation=notation)
     is_comparable = is_exact or _is_comparable(output, [*typed, *readings], step)
     if not is_exact and (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
-        is_comparable = _is_comparable(value, _readings(answer, value), step)
+        is_comparable = _is_comparable(value, [it[field] for it in readings], step)
     if_different = False if is_comparable else None
     similar = step.output_type.similar_classes | shape.similar_classes
     comparer = Comparer(task, is_typed=False, similar_classes=similar)
@@ -121,18 +133,6 @@ def _has_known_classes(value: Any, shape: Shape) -> bool:
     return not (shape.options and isinstance(value, str)) or value.strip() in shape.options
 
 
-def _in_declared_spelling(value: Any, shape: Shape) -> Any:
-    """Replace each class that differs from a declared one only in case or spacing."""
-    if isinstance(value, dict):
-        return {name: _in_declared_spelling(it, shape.part(name)) for name, it in value.items()}
-    if isinstance(value, list):
-        return [_in_declared_spelling(item, shape.part()) for item in value]
-    if not isinstance(value, str) or value in shape.options:
-        return value
-    alike = [it for it in shape.options if fold_text(str(it)) == fold_text(value)]
-    return alike[0] if len(alike) == 1 else value
-
-
 def _is_comparable(output: Any, readings: list[Any], step: StepFunction) -> bool:
     """Return False if an answer has another type than the output, so that a difference is no error.
 
@@ -159,15 +159,21 @@ def _classify_value(value: Any) -> str:
 
 
 def interpret_answer(
-    answer: Any, output: Any, step: StepFunction, *, is_exact: bool = False
+    answer: Any,
+    output: Any,
+    step: StepFunction,
+    *,
+    is_exact: bool = False,
+    notation: Notation = UNDECIDED,
 ) -> tuple[list[Any], list[Any]]:
     """Return the values that an answer may stand for, in the step's type and as plain data.
 
     If the answer `is_exact`, a human has entered its final form, which no parser may change.
     """
-    readings = [_like(output, one) for one in _readings(answer, output)]
-    if not is_exact:
-        readings = [_in_declared_spelling(it, step.output_type.shape) for it in readings]
+    if is_exact:
+        readings = _readings(answer, output, UNKNOWN, STANDARD)
+    else:
+        readings = _readings(answer, output, step.output_type.shape, notation)
     typed = []
     for reading in readings:
         with contextlib.suppress(Exception):  # A user's parser may raise anything.
@@ -183,21 +189,6 @@ def _is_record(value: Any) -> bool:
     return fields_of(value) is not None
 
 
-def _like(output: Any, answer: Any) -> Any:
-    """Restore the decimals and dates of an answer, which JSON and data frames cannot hold."""
-    match output, answer:
-        case Decimal(), str():
-            with contextlib.suppress(InvalidOperation):
-                return Decimal(answer)
-        case date(), datetime() if type(output) is date and answer.time() == time():
-            return answer.date()
-        case [first, *_], list():
-            return [_like(first, item) for item in answer]
-        case _, dict() if fields := fields_of(output):
-            return {name: _like(fields.get(name), item) for name, item in answer.items()}
-    return answer
-
-
 def _only_field(output: Any, answer: Any) -> Any:
     """Return the name of an output's only field if the answer is a plain value, or else None."""
     fields = fields_of(output) or {}
@@ -207,23 +198,33 @@ def _only_field(output: Any, answer: Any) -> Any:
     return next(iter(fields))
 
 
-def _readings(answer: Any, output: Any) -> list[Any]:
-    """Return the values that a cell may stand for, because its type depends on the file format."""
+def _readings(answer: Any, output: Any, shape: Shape, notation: Notation) -> list[Any]:
+    """Return the values that a cell may stand for: in the type of the output, and as it is."""
     if (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
-        return [{field: reading} for reading in _readings(answer, value)]
-    if isinstance(output, str):
-        if isinstance(answer, float) and answer.is_integer():
-            return [str(int(answer)), str(answer), answer]
-        return [str(answer), answer] if isinstance(answer, int | float | Decimal) else [answer]
-    if not isinstance(answer, str):
-        return [answer]
-    word = answer.strip().lower()
-    with contextlib.suppress(ValueError, RecursionError):
-        return [json.loads(word if word in ("true", "false") else answer), answer]
-    with contextlib.suppress(InvalidOperation):
-        return [Decimal(word), answer]
+        return [{field: it} for it in _readings(answer, value, shape.part(field), notation)]
+    full = shape.of_all([_as_plain(output)])
+    # A key may ignore the part of a record that is invalid.
+    for kind in (full, Shape(full.type)):
+        try:
+            converted = read_cell(answer, kind, notation, "The known answer")
+        except AmbiguousCell as error:
+            raise AmbiguousAnswer(str(error)) from None
+        except InvalidCell:
+            continue
+        if isinstance(output, str) and isinstance(answer, float):  # The text was "7" or "7.0".
+            return [converted, str(answer), answer]
+        return [converted] if type(converted) is type(answer) else [converted, answer]
     return [answer]
+
+
+def _as_plain(value: Any) -> Any:
+    """Return an output with dicts and lists in place of its classes, and the same scalars."""
+    if (fields := fields_of(value)) is not None:
+        return {name: _as_plain(item) for name, item in fields.items()}
+    if isinstance(value, _KINDS["list"]):
+        return [*map(_as_plain, value)]
+    return value.value if isinstance(value, Enum) else value
 
 
 def differing_fields(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import html
 import itertools
 import json
@@ -17,11 +16,11 @@ import msgspec
 from agentraft_ray._util.display import format_count, html_table
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import Estimate
+from agentraft_ray._util.tables.delimited import csv_line, mark_as_utf8
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._columns.schema import with_locations
-from agentraft_ray.batch._exporting.export import csv_cell
 from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE
 from agentraft_ray.checkpoint._batches.table import Grade
 from agentraft_ray.errors import InvalidConfig
@@ -283,13 +282,15 @@ class BatchComparison:
         """
         check_table_path(path, overwrite=overwrite)
         records = map(json_value, self.differences())
+        is_json = Path(path).suffix == ".jsonl"
         with Path(path).open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
-            if Path(path).suffix == ".jsonl":
+            if is_json:
                 file.writelines(json.dumps(it, ensure_ascii=False) + "\n" for it in records)
             else:
-                writer = csv.writer(file)
-                writer.writerow(_COLUMNS)
-                writer.writerows(map(csv_cell, record.values()) for record in records)
+                file.write(csv_line(_COLUMNS))
+                file.writelines(csv_line(record.values()) for record in records)
+        if not is_json:
+            mark_as_utf8(Path(path))
 
     def to_dict(self) -> dict[str, Any]:
         """Return the comparison as plain data for JSON, with its verdict but without its table."""

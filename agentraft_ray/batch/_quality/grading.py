@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -17,11 +18,13 @@ from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.totals import MAX_OUTPUT_BYTES
 from agentraft_ray._util.identity import digest
+from agentraft_ray._values.cells import Notation, column_notation
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray.batch._quality.answers import (
     UNKNOWN_STEP,
+    AmbiguousAnswer,
     Compare,
     InvalidAnswer,
     differs_in_text,
@@ -47,9 +50,32 @@ from agentraft_ray.pipeline import Task
 
 __all__ = ["UNGRADABLE", "Grader"]
 
+_MAX_COLUMN_CELLS = 100_000
 _UNREADABLE = (RunNotFound, RunExpired, LogCorrupted)
 UNGRADABLE = (*_UNREADABLE, NonRetryableError, OutputNotEncodable)
 """The errors with which a comparison cannot be made in this process."""
+
+
+class _AnswerColumn:
+    """The notation of a batch's known answers, which is read once if an answer is ambiguous."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._notation: Notation | None = None
+
+    async def read_notation(self, table: BatchTable) -> Notation:
+        async with self._lock:
+            if self._notation is None:
+                cells = list[object]()
+                async for entries in table.scan(skips_missing=True):
+                    answers = filter(None, (entry.right_answer() for entry in entries))
+                    cells += [
+                        decode_output(it.value) for it in answers if it.value and not it.is_exact
+                    ]
+                    if len(cells) >= _MAX_COLUMN_CELLS:
+                        break
+                self._notation = column_notation(cells)
+            return self._notation
 
 
 @dataclass(frozen=True)
@@ -68,6 +94,7 @@ class Grader:
     shape: Shape
     compare: Compare | None = None
     lacks_key: bool = False
+    _column: _AnswerColumn = field(default_factory=_AnswerColumn, compare=False)
 
     @classmethod
     def of_pipeline(
@@ -194,9 +221,11 @@ class Grader:
             return "unmeasured"
         output = PastType(self.step.output_type).decode(data)
         value = decode_output(answer.value)
-        matches = await matches_answer(
-            output, value, self.step, task, self.compare, is_exact=answer.is_exact, shape=self.shape
-        )
+        match = partial(matches_answer, output, value, self.step, task, self.compare)
+        try:
+            matches = await match(is_exact=answer.is_exact, shape=self.shape)
+        except AmbiguousAnswer:
+            matches = await match(shape=self.shape, notation=await self.read_notation())
         if matches:
             return "right"
         if matches is None or self.lacks_key:
@@ -205,6 +234,10 @@ class Grader:
         if answer.is_exact and is_by_value and differs_in_text(output, value, self.shape):
             return "differs"
         return "wrong"
+
+    async def read_notation(self) -> Notation:
+        """Return the notation that the batch's unambiguous known answers agree on."""
+        return await self._column.read_notation(self.table)
 
     async def read_task(self, entry: Entry, stored: TaskRecord | None = None) -> Task:
         """Return the task that `grade` needs for a row. May raise `UNGRADABLE`."""

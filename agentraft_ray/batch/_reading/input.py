@@ -26,12 +26,13 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.stored_format import RELEASE
+from agentraft_ray._util.tables.base import Columns, Unreadable, is_blank
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray._values.file import File, with_pages
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._columns.schema import with_locations
 from agentraft_ray.batch._reading.layout import infer_layout, read_index_labels
-from agentraft_ray.batch._reading.sources import Document, Unreadable, is_repeatable, open_source
+from agentraft_ray.batch._reading.sources import Document, is_repeatable, open_source
 from agentraft_ray.batch._results import error_cause
 from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
@@ -70,6 +71,7 @@ _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
 # The goal is a source for verifiers, so it must not be the prompt with its examples.
 _PROMPT_GOAL = "Answer the prompt for this row."
+_TITLE_HINT = " If the file has a title above its header, delete the title."
 _CONTENT_ID = re.compile(r"[0-9a-f]{24}")
 _SORTED = Codec(sort_keys=True, omits_locations=True)
 
@@ -112,7 +114,8 @@ class Inputs(NamedTuple):
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
     """A row with its identity. An invalid row has no task, and a cause and reason instead.
 
-    See `Entry` for `rejected_task`, `label` and `rank`. The id of a document is its path.
+    See `Entry` for `rejected_task`, `label` and `rank`. The id of a document is its path. Only a
+    batch without `BatchSettings.tidies_files` reads a file's row that `is_blank`.
     """
 
     id: str | None
@@ -127,6 +130,7 @@ class InputRow(msgspec.Struct, frozen=True, array_like=True):
     rank: int | None = None
     is_document: bool = False
     narrowing: Narrowing | None = None
+    is_blank: bool = False
 
 
 def is_content_id(row_id: str | None) -> bool:
@@ -237,7 +241,7 @@ class RowReader:
         self._runs_copies = runs_copies  # Whether equal rows without an id are rows of their own.
         self._settings = settings
         self._limits = limits
-        opened = open_source(source, settings.reads)
+        opened = open_source(source, self._describe_columns())
         self.total = opened.total
         self.skipped = opened.skipped
         self.is_repeatable = is_repeatable(source, opened)
@@ -262,6 +266,21 @@ class RowReader:
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
         weakref.finalize(self, self._seen.close).atexit = False
         self._seen.execute("CREATE TABLE seen (key TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
+
+    def _required_columns(self) -> list[tuple[str, str]]:
+        """Return the columns that the rows must have, each after the setting that names it."""
+        settings = self._settings
+        wanted = [
+            ("id_column", settings.id_column),
+            ("answer_column", settings.answer_column),
+            ("goal", "goal" if settings.goal is None and self._needs_goal else None),
+            *(("selected_columns", column) for column in settings.columns or ()),
+        ]
+        return [(setting, column) for setting, column in wanted if column is not None]
+
+    def _describe_columns(self) -> Columns:
+        named = tuple(column for _, column in self._required_columns())
+        return Columns(named, self._settings.reads, is_verbatim=not self._settings.tidies_files)
 
     def current_digest(self, advance: Callable[[int], None]) -> bytes | None:
         """Return a digest of the files and settings that determine the rows, or None if unknown."""
@@ -300,18 +319,9 @@ class RowReader:
 
     def _check_columns(self) -> None:
         """Report a misspelled column before it fails every row."""
-        settings = self._settings
-        wanted = [
-            ("id_column", settings.id_column),
-            ("answer_column", settings.answer_column),
-            ("goal", "goal" if settings.goal is None and self._needs_goal else None),
-            *(("selected_columns", column) for column in settings.columns or ()),
-        ]
-        for setting, column in wanted:
+        for setting, column in self._required_columns():
             with_names = (Mapping, Task) if setting == "selected_columns" else (Mapping,)
-            while column is not None and not any(
-                _has_column(record, column) for record in self._ahead
-            ):
+            while not any(_has_column(record, column) for record in self._ahead):
                 more = (
                     list(itertools.islice(self._records, 1))
                     if len(self._ahead) < CHUNK_ROWS
@@ -332,6 +342,7 @@ class RowReader:
                     )
                     raise InvalidConfig(
                         f"The rows must have a column {column!r}, got {list(names)!r:.500}. {fix}."
+                        + (_TITLE_HINT if self._tables else "")
                     )
                 if not more:
                     break
@@ -367,7 +378,11 @@ class RowReader:
         """Return the next rows, or an empty list at the end."""
         records = self._ahead or self._take()
         self._ahead = []
-        return [self._row(self._select_columns(record), salt) for record in records]
+        rows = [self._row(self._select_columns(record), salt) for record in records]
+        if self._tables and not self._settings.tidies_files:
+            blanks = (isinstance(it, dict) and bool(it) and is_blank(it.values()) for it in records)
+            return [replace(row, is_blank=it) for row, it in zip(rows, blanks, strict=True)]
+        return rows
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
         row_id = None

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from agentraft_ray._values.cells import UNDECIDED, Notation
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
@@ -102,7 +103,15 @@ class RowGrader:
         outputs = {digest: decode(data) for digest, data in row.outputs.items()}
         value = outputs[row.shown] if row.judgment else decode_output(correct)
         return _Comparison(
-            step, grader.shape, task, outputs, found, row.shown, value, answer.is_exact
+            step,
+            grader.shape,
+            task,
+            outputs,
+            found,
+            row.shown,
+            value,
+            answer.is_exact,
+            UNDECIDED if answer.is_exact else await grader.read_notation(),
         )
 
 
@@ -118,6 +127,7 @@ class _Comparison:
     shown: bytes
     correct: Any
     is_label: bool
+    notation: Notation
 
     def with_label(self, row: AuditRow) -> Grades | None:
         """Return the grades, or None if the shown output is free text that nobody has judged."""
@@ -140,7 +150,11 @@ class _Comparison:
 
     def _forms(self) -> list[Any]:
         typed, plain = interpret_answer(
-            self.correct, self.outputs[self.shown], self.step, is_exact=self.is_label
+            self.correct,
+            self.outputs[self.shown],
+            self.step,
+            is_exact=self.is_label,
+            notation=self.notation,
         )
         return typed + plain
 

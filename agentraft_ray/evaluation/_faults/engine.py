@@ -35,6 +35,8 @@ from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process, job_prefix
 from agentraft_ray._util.source_digests import running_digests
+from agentraft_ray._values.cells import column_notation
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
@@ -483,9 +485,12 @@ class _Driver:
         notes = await self._open(stored)
         await stored.check_erased(self._campaign.name)
 
+        notation = column_notation(decode_output(it.answer) for it in cases if it.answer)
         first = dict[int, TaskResult]()
         few = range(min(len(cases), _FIRST_TASKS))
-        async for index, result in self._run(few, lambda at: replace(cases[at], is_lender=True)):
+        async for index, result in self._run(
+            few, lambda at: replace(cases[at].read_in(notation), is_lender=True)
+        ):
             if result.undeclared:
                 raise InvalidConfig(result.clean.skipped)
             first[index] = result
@@ -500,7 +505,7 @@ class _Driver:
             if own is not None and (own.recording or own.clean.skipped):
                 case = Case(case.task_id, answer=case.answer)
             return replace(
-                case,
+                case.read_in(notation),
                 assessed=own or case.assessed,
                 others=others,
                 runs=[] if self._campaign.batch else runs,
@@ -533,7 +538,9 @@ class _Driver:
         if campaign.batch:
             async for case in stored.rows(campaign.batch, compiled.plan):
                 yield case
-        settings = BatchSettings(**validate_settings(budget=None, **campaign.columns))
+        settings = BatchSettings(
+            **validate_settings(budget=None, **campaign.columns), tidies_files=True
+        )
         read = partial(RowReader, needs_goal=compiled.needs_goal)
         reader = await user_threads.run(read, campaign.tasks, settings, compiled.limits)
         numbers = itertools.count(1)

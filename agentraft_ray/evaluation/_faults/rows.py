@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
 from agentraft_ray._util.source_digests import running_digests
+from agentraft_ray._values.cells import UNDECIDED, Notation
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -200,6 +201,11 @@ class TaskResult(msgspec.Struct, omit_defaults=True):
     planned_trials: int = 0
     planned_calls: int = 0
 
+    def read_in(self, notation: Notation) -> Case:
+        """Return the case with the notation of its column, if its answer is text."""
+        is_text = self.answer is not None and isinstance(decode_output(self.answer), str)
+        return msgspec.structs.replace(self, notation=notation) if is_text else self
+
     @classmethod
     def unusable(cls, task_id: str, reason: str, status: str = "error") -> TaskResult:
         return cls(CleanRun(task_id=task_id, status=status, skipped=reason))
@@ -214,6 +220,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
         is_lender: Whether the row ends after its clean run, whose values other tasks borrow.
         others: The `TaskResult.values` of some lenders.
         runs: The ids of the stored runs that are needed to reproduce a trial.
+        notation: The notation of the column of known answers.
     """
 
     task_id: str
@@ -225,6 +232,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     is_lender: bool = False
     others: list[dict[str, bytes]] = []
     runs: list[str] = []
+    notation: Notation = UNDECIDED
 
     @classmethod
     def unusable(cls, task_id: str, reason: str, status: str = "error") -> Case:
@@ -401,7 +409,7 @@ class _Work:
         experiment = self._experiment
         judge = Judge(self._compiled, clean, self._scorer, experiment.independent_reads)
         if self._case.answer is not None:
-            await judge.use_answer(decode_output(self._case.answer))
+            await judge.use_answer(decode_output(self._case.answer), self._case.notation)
         return judge
 
     def _charge(self, cost: Cost) -> None:

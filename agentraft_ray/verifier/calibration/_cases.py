@@ -10,9 +10,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._util.tables.base import Columns, Unreadable
+from agentraft_ray._util.tables.files import file_at, read_table, table_format
 from agentraft_ray._values.agreement import Comparer
-from agentraft_ray._values.content import strict_json
+from agentraft_ray._values.cells import read_cell
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import Shape, kind_of
 from agentraft_ray.errors import ErrorType, InvalidConfig
@@ -41,6 +42,12 @@ _EXAMPLE = '{"inputs": {"text": "..."}, "output": "...", "answer": "..."}'
 _IGNORED_KEYS = ("id", "set", "model", "spans")
 _LABEL_WORDS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin")
+_CELL_TYPES = {
+    "attempt": "integer",
+    "inputs": "object",
+    **dict.fromkeys(("wrong", "may_be_empty", "is_typed"), "boolean"),
+    **dict.fromkeys(("history", "calls", "prompts"), "array"),
+}
 _KEYS = {
     "output",
     "label",
@@ -237,14 +244,13 @@ def label_named(name: ErrorType | str) -> ErrorType:
 
 
 def read_cases(path: Path | str) -> list[LabelledCase]:
-    """Read the labelled lines of a JSONL file, which may be gzipped or in an object store.
+    """Read the labelled lines of a JSONL file or another table, also in an object store.
 
     A line has an ``output``, its ``inputs``, and one of ``wrong`` (true or false), ``label`` (an
     error type) and ``answer`` (the correct output). Lines without any of these three are skipped.
 
     Raises:
-        InvalidConfig: A line is invalid, or the file has only lines without labels.
-        OSError: The file cannot be read.
+        InvalidConfig: The file is unavailable, a line is invalid, or no line has a label.
     """
     cases = []
     has_unlabelled = False
@@ -260,20 +266,30 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
 
 def numbered_cases(path: Path | str) -> Iterator[tuple[int, LabelledCase]]:
     """Yield the number and case of each line, including the lines without labels."""
-    for number, line in numbered_lines(path):
+    has_text_cells = table_format(str(path)) in ("csv", "tsv", "workbook")
+    columns = Columns(tuple(_KEYS) if has_text_cells else ())
+    for number, record in read_table(file_at(path), columns, default_format="jsonl"):
+        if isinstance(record, Unreadable):
+            example = "" if has_text_cells else f" A case is a JSON object such as {_EXAMPLE}."
+            raise InvalidConfig(f"{record.reason.removesuffix('.')}.{example}")
         try:
-            fields = strict_json(line.decode("utf-8-sig"))
+            json.dumps(record, allow_nan=False, default=str)  # Rejects NaN, which equals no answer.
+            fields = _convert_cells(record) if has_text_cells else record
             if _is_unlabelled(fields):
                 fields |= {"label": ErrorType.NONE, "origin": UNLABELLED}
             case = LabelledCase.from_dict(fields)
-        except json.JSONDecodeError as problem:
-            raise InvalidConfig(
-                f"{path}, line {number}: each line must be a JSON object such as {_EXAMPLE}, got "
-                f"invalid JSON at column {problem.colno} ({problem.msg})."
-            ) from None
-        except (ValueError, TypeError) as problem:
+        except (ValueError, TypeError, InvalidConfig) as problem:
             raise InvalidConfig(f"{path}, line {number}: {problem}") from None
         yield number, case
+
+
+def _convert_cells(record: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a case in a spreadsheet, where an empty cell is a missing key."""
+    return {
+        name: read_cell(cell, Shape(_CELL_TYPES.get(name, "string")), name=name)
+        for name, cell in record.items()
+        if name == "output" or cell not in (None, "")
+    }
 
 
 def _is_unlabelled(fields: Any) -> bool:

@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._util.tables.base import Columns, Unreadable
+from agentraft_ray._util.tables.files import file_at, read_table
 from agentraft_ray._values.content import parse_if_json
 from agentraft_ray.trace import TracedCall
 
@@ -49,18 +50,15 @@ def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | Bad
     those tools, and of the tools in `effects`, become effects.
 
     Raises:
-        InvalidConfig: The compressed data is damaged.
-        OSError: The file cannot be read.
+        InvalidConfig: The file is unavailable or damaged.
     """
-    for number, line in numbered_lines(path):
-        yield _chat(number, line, effects)
+    for number, record in read_table(file_at(path), Columns(is_verbatim=True), "jsonl"):
+        yield _chat(number, record, effects)
 
 
-def _chat(number: int, line: bytes, effects: Collection[str]) -> Chat | BadLine:
-    try:
-        data = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        return BadLine(number, f"invalid JSON: {error}")
+def _chat(number: int, data: Any, effects: Collection[str]) -> Chat | BadLine:
+    if isinstance(data, Unreadable):
+        return BadLine(number, f"invalid JSON: {data.reason}")
     record = data if isinstance(data, dict) else {"messages": data}
     messages, policy, tools = record.get("messages"), record.get("policy"), record.get("tools")
     if not isinstance(messages, list):

@@ -126,7 +126,11 @@ async def test_other_outputs_appear_beside_the_fields_of_a_class(other: Any, rec
 async def test_earlier_class_hides_no_text_in_any_format(batch: AsyncBatch, tmp_path: Path) -> None:
     await batch.retry(stale=True, pipeline=returning("text"))
     await batch.retry(ids=[0], pipeline=returning("new", needs_approval=True))
-    readers = {"csv": pd.read_csv, "parquet": pd.read_parquet, "xlsx": pd.read_excel}
+    readers = {
+        "csv": pd.read_csv,
+        "parquet": pd.read_parquet,
+        "xlsx": partial(pd.read_excel, engine="openpyxl"),
+    }
     for suffix, read in (readers | {"jsonl": partial(pd.read_json, lines=True)}).items():
         for _ in range(2):
             await batch.export(path := tmp_path / f"out.{suffix}")

@@ -76,20 +76,14 @@ async def test_links_stay_inside_the_input(tmp_path: Path) -> None:
     [
         ('1\t"Great", she said\n2\t27"\n', ['"Great", she said', '27"']),
         ('1\t"two\nlines"\n2\t"a ""b"""\n', ["two\nlines", 'a "b"']),
-        ('1\t"Great\n2\t27"\n', None),
-        ('1\t"Great"\n', None),
-        ('1\ta\n2\t"b\n3\tc\n4\t"d"\n', ["a", '"b', "c", '"d"']),
+        ('1\t"Great\n2\t27"\n', ["UnreadableRow"]),
+        ('1\t"Great"\n', ["Great"]),
+        ('1\ta\n2\t"b\n3\tc\n4\t"d"\n', ["a", "UnreadableRow"]),
     ],
 )
-async def test_quotes_in_tsv_must_be_unambiguous(
-    body: str, texts: list | None, tmp_path: Path
-) -> None:
-    path = write(tmp_path / "in.tsv", f"id\ttext\n{body}")
-    if texts is None:
-        with pytest.raises(InvalidConfig, match="quotation marks"):
-            await outputs_of(path)
-    else:
-        assert [row["text"] for row in await outputs_of(path)] == texts
+async def test_quotes_in_tsv_join_no_rows(body: str, texts: list, tmp_path: Path) -> None:
+    rows = await outputs_of(write(tmp_path / "in.tsv", f"id\ttext\n{body}"))
+    assert [row if isinstance(row, str) else row["text"] for row in rows] == texts
 
 
 @pytest.mark.parametrize("cells", ['"a": 1, "a": 2', '"a": 1234567890123456789.01', '"a": 1e999'])
@@ -137,8 +131,8 @@ def test_stored_url_has_no_credentials() -> None:
 
 def test_short_line_does_not_let_stray_quotes_join_rows(tmp_path: Path) -> None:
     (path := tmp_path / "in.tsv").write_text('id\ttext\n1\t"Great\n2\n3\t27"\n')
-    with pytest.raises(InvalidConfig, match="quotation marks"):
-        open_source(path)
+    [record] = open_source(path).records
+    assert "lines 2 to 4" in record.reason
 
 
 def test_folder_of_a_table_is_rejected_with_any_suffix(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ async def test_unreadable_arrow_cell_fails_only_its_row() -> None:
 
 async def test_directory_of_malformed_text_files_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_bytes(
-        b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\xff"}\n{"id": "\\ud800"}'
+        b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\\udcff"}\n{"id": "\\ud800"}'
     )
     (tmp_path / "day=mon").mkdir()
     (tmp_path / "day=mon" / "b.csv.gz").write_bytes(
@@ -439,7 +439,8 @@ async def test_named_tuple_must_keep_the_order_of_the_columns() -> None:
 def test_long_line_is_not_read_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compression: str
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.batch._reading.sources.MAX_LINE_CHARS", 1_000)
+    for module in ("lines", "delimited"):
+        monkeypatch.setattr(f"agentraft_ray._util.tables.{module}.MAX_LINE_CHARS", 1_000)
 
     def records(kind: str, text: str) -> list[Any]:
         path = tmp_path / f"rows.{kind}.{compression}"
@@ -456,12 +457,12 @@ def test_long_line_is_not_read_whole(
         with pytest.raises(InvalidConfig, match="record at line 3"):
             records(kind, f"a\n1\n{long}\n3\n")
     with pytest.raises(InvalidConfig, match="must have fewer than 1,000"):
-        records("csv", "a\n" + '"\n",' * 1_000)
+        records("csv", "a,b\n" + '"\n",' * 1_000)
     assert len(records("csv", "a\n" + "1\n" * 5_000)) == 5_000
 
 
 def test_long_line_of_labels_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray._util.numbered_lines.MAX_LINE_CHARS", 1_000)
+    monkeypatch.setattr("agentraft_ray._util.tables.lines.MAX_LINE_CHARS", 1_000)
     (path := tmp_path / "labels.jsonl.gz").write_bytes(gzip.compress(b"\n" + b"x" * 5_000))
-    with pytest.raises(InvalidConfig, match="Line 2 of .* fewer than 1,000 bytes"):
+    with pytest.raises(InvalidConfig, match="Line 2 of .* fewer than .* characters"):
         read_cases(path)

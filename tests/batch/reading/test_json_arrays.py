@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Step, llm, wrap
-from agentraft_ray.batch._reading import json_arrays
-from agentraft_ray.batch._reading.sources import Document, Unreadable, open_source
+from agentraft_ray._util.tables import json_arrays
+from agentraft_ray._util.tables.base import Unreadable
+from agentraft_ray.batch._reading.sources import Document, open_source
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
 

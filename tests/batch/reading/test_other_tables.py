@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agentraft_ray import Coordinator, Step, wrap
+from agentraft_ray._util.tables.base import Columns
 from agentraft_ray.batch._reading.sources import open_source
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.reading.test_documents import folder
@@ -259,7 +260,7 @@ def test_extension_type_without_readable_values_is_rejected(
     source = table if form == "table" else path
     with pytest.raises(InvalidConfig, match=f"'cell' must not have the extension type {name},"):
         list(open_source(source).records)
-    assert list(open_source(source, lambda column: column == "id").records) == [
+    assert list(open_source(source, Columns(is_used=lambda column: column == "id")).records) == [
         {"cell": None, "id": 7}
     ]
 
@@ -285,7 +286,9 @@ def test_months_are_rejected_from_a_frame_of_arrow_columns(
         source = source.set_index(index)
     with pytest.raises(InvalidConfig, match="without dtype_backend='pyarrow'"):
         list(open_source(source).records)
-    assert [row["id"] for row in open_source(source, lambda name: name == "id").records] == [7]
+    assert [
+        row["id"] for row in open_source(source, Columns(is_used=lambda name: name == "id")).records
+    ] == [7]
     advised = pd.read_parquet(path)
     advised["month"] = advised["month"].astype(str)
     assert list(open_source(advised).records) == [{"id": 7, "month": "2026-01"}]

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import IO
 
-from agentraft_ray._util.numbered_lines import MAX_LINE_CHARS
+from agentraft_ray._util.tables.lines import MAX_LINE_CHARS
 
 __all__ = ["array_items", "starts_array"]
 
