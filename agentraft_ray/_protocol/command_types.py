@@ -162,10 +162,23 @@ class Amended(ReviewCommand, frozen=True, tag="amended"):
 
 
 class Endorse(BaseCommand, frozen=True, kw_only=True, tag="endorse"):
-    """One reviewer's support for a decision that needs several. `motion` is its digest."""
+    """One reviewer's support for a decision that needs several.
+
+    It replaces that reviewer's earlier support for any decision on the same wait.
+
+    Attributes:
+        motion: A digest of the decision, which is equal for equal values.
+        note: The reviewer's note.
+        wait: The id of the wait. An endorsement without one does not count.
+        decision: The `kind` of the supported command.
+        choice: The answer, the edit or the id of the candidate, for the other reviewers to read.
+    """
 
     motion: str
     note: str = ""
+    wait: str = ""
+    decision: str = ""
+    choice: str = ""
 
 
 class Cancel(BaseCommand, frozen=True, kw_only=True, tag="cancel"):
