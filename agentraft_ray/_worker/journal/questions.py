@@ -28,10 +28,21 @@ class AnswerForm:
 
     def __init__(self, kind: Any) -> None:
         from pydantic import PydanticUserError, TypeAdapter  # noqa: PLC0415 - the import adds 0.1 s to the start of every actor
+        from pydantic.json_schema import GenerateJsonSchema  # noqa: PLC0415
+
+        class MarkDecimals(GenerateJsonSchema):
+            """A generator that lets a form tell a Decimal from ``float | str``."""
+
+            def decimal_schema(self, schema: Any) -> dict[str, Any]:
+                found = super().decimal_schema(schema)
+                found.get("anyOf", [found])[-1]["format"] = "decimal"
+                return found
 
         try:
             self._adapter = TypeAdapter(kind)
-            self.schema = self.format_schema(self._adapter.json_schema())
+            self.schema = self.format_schema(
+                self._adapter.json_schema(schema_generator=MarkDecimals)
+            )
         except PydanticUserError as error:
             raise TypeError(
                 f"schema must be a data type, got {kind!r:.100}: {error.message}"
