@@ -32,7 +32,6 @@ from agentraft_ray._cli.review_csv import (
     format_value,
     import_decisions,
     parse_item_id,
-    with_text,
 )
 from agentraft_ray._cli.serve import run_monitor
 from agentraft_ray._cli.transcript import highlight_ranges
@@ -42,6 +41,7 @@ from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import table_text
+from agentraft_ray._values.cells import Cell
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows.outcomes import find_decided_rows
@@ -56,7 +56,6 @@ from agentraft_ray.client import (
     ShownValue,
     WaitView,
 )
-from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_pending
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES, ReviewOrder
 from agentraft_ray.errors import WaitEnded
@@ -150,10 +149,10 @@ def _in_store(work: Callable[..., Awaitable[Sequence[str] | None]]) -> Command:
     return command
 
 
-def _parse_fields(_: click.Context, __: click.Parameter, fields: Sequence[str]) -> dict[str, str]:
+def _parse_fields(_: click.Context, __: click.Parameter, fields: Sequence[str]) -> dict[str, Cell]:
     if any("=" not in field for field in fields):
         raise click.UsageError("--field must be NAME=VALUE.")
-    return dict(field.split("=", 1) for field in fields)
+    return {name: Cell(text) for name, text in (field.split("=", 1) for field in fields)}
 
 
 _field_option = click.option(
@@ -329,7 +328,8 @@ async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
 
 @review.command()
 @click.argument("item")
-@click.argument("value")
+@click.argument("value", required=False)
+@_field_option
 @click.option(
     "--effect",
     "effects",
@@ -351,15 +351,18 @@ async def answer(client: Client, printer: Printer, is_for_all: bool, **options: 
     \b
     Examples:
       agentraft review answer ITEM yes
+      agentraft review answer ITEM --field amount=12,50 --field urgent=no
       agentraft review answer ITEM no --all
       agentraft review answer ITEM undone --effect ID
     """  # noqa: D301
-    if not options["value"]:
-        raise click.UsageError("answer requires a VALUE.")
+    if bool(options["value"]) == bool(options["fields"]):
+        raise click.UsageError("answer requires a VALUE, or else --field.")
     if not is_for_all:
         return await _decide(client, printer, "answer", **options)
     if options.pop("effects"):
         raise click.UsageError("--all and --effect exclude each other.")
+    if options.pop("fields"):
+        raise click.UsageError("--all and --field exclude each other.")
     return await _answer_all(client, printer, **options)
 
 
@@ -417,7 +420,7 @@ async def correct(
     printer: Printer,
     run_id: str,
     value: str | None,
-    fields: dict[str, str],
+    fields: dict[str, Cell],
     by: str,
     note: str,
 ) -> None:
@@ -435,8 +438,7 @@ async def correct(
     wait = run.to_correct()
     decision = Decision(run_id, wait.id, "accept", fields=fields, by=by, note=note)
     if value is not None:
-        offer = await Offer.read(client.logs, run.state, wait)
-        decision = with_text(decision, value, offer.draft.record, wait.about)
+        decision = replace(decision, value=Cell(value))
     with only_results_on_stdout():
         await corrections.correct(client, decision, await DecidedRuns(client).pipeline_of(run_id))
     if wait.about == "result":
@@ -496,7 +498,7 @@ async def _decide(
     by: str,
     note: str,
     value: str | None = None,
-    fields: dict[str, str] | None = None,
+    fields: dict[str, Cell] | None = None,
     blame: str = "",
     effects: tuple[str, ...] = (),
     remove_notes: tuple[str, ...] = (),
@@ -628,6 +630,8 @@ def _print_item(item: ReviewItem) -> None:
         for one in item.candidates:
             _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
+    proposed = (f"{one.by}: {one.kind} {one.value} {one.note}".strip() for one in item.proposed)
+    _section("decisions that need more reviewers", "\n".join(proposed))
     _section("notes for the next attempt (reject --remove-note TEXT)", "\n".join(item.notes))
     if wait.effects:
         _section("question", wait.question.partition("\n")[0])

@@ -11,13 +11,11 @@ from itertools import chain
 from pathlib import Path
 from typing import cast
 
-import msgspec
-
 from agentraft_ray._cli.output import clean, describe_action, item_id
-from agentraft_ray._protocol.waits import DecisionKind, WaitSubject
+from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
-from agentraft_ray._values.exact_json import exact_json
+from agentraft_ray._values.cells import Cell
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._exporting.export import FORMULA
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
@@ -70,29 +68,11 @@ def build_decision(item: ReviewItem, kind: str, text: str | None, by: str, note:
         return replace(decision, candidate=text.strip()[1:])
     if text in [one.id for one in item.candidates] + [one.id for one in item.decided]:
         return replace(decision, candidate=text)
-    return with_text(decision, text, item.merged, item.wait.about)
-
-
-def with_text(decision: Decision, text: str, output: object, about: WaitSubject) -> Decision:
-    """Return a decision with the value that a reviewer has typed in place of `output`."""
-    if about == "failure" and not isinstance(output, dict | list):  # Its type reads the text.
-        return replace(decision, fields={"": text})
-    is_output = decision.kind == "accept" and about in ("output", "failure", "result")
-    return replace(decision, value=parse_value(text, output) if is_output else text)
-
-
-def parse_value(text: str, output: object) -> object:
-    """Parse the replacement of an output: text for a string, and otherwise JSON."""
-    try:
-        return text if isinstance(output, str) else exact_json(text)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise InvalidConfig(
-            f"the value must be JSON, because the output is not a string: {error}"
-        ) from None
+    return replace(decision, value=Cell(text))
 
 
 def format_value(value: object) -> str:
-    """Return the text that `parse_value` parses to a value."""
+    """Return a value as a reviewer types it: text for a string, and otherwise JSON."""
     return value if isinstance(value, str) else _json(value, indent=2)
 
 

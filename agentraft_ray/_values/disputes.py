@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.display import format_count
-from agentraft_ray._values.cells import STANDARD, Cell, read_cell
+from agentraft_ray._values.cells import STANDARD, Cell, InvalidCell, read_cell
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Choice", "Dispute", "Draft", "items_of", "path_text"]
+__all__ = ["Choice", "Dispute", "Draft", "Reading", "items_of", "path_text"]
 
 _REMOVED = object()
 
@@ -60,6 +61,27 @@ class Choice:
     index: int
 
 
+@dataclass(slots=True)
+class Reading:
+    """The result of a reviewer's answers, with all of their problems.
+
+    Attributes:
+        record: The record with the valid answers.
+        values: The value of each valid answer, by its field.
+        errors: The invalid answers, by their fields.
+        unanswered: The disputed fields without an answer.
+        unknown: The names of the answers that belong to no field.
+        removed: The fields and items that the answers have removed.
+    """
+
+    record: Any = None
+    values: dict[str, Any] = field(default_factory=dict)
+    errors: dict[str, InvalidCell] = field(default_factory=dict)
+    unanswered: list[str] = field(default_factory=list)
+    unknown: list[str] = field(default_factory=list)
+    removed: set[str] = field(default_factory=set)
+
+
 class Draft(NamedTuple):
     """A merged record as plain data, in which each dispute has one voter's value.
 
@@ -87,17 +109,28 @@ class Draft(NamedTuple):
         Raises:
             InvalidConfig: A dispute has no answer, a field is unknown, or a text is invalid.
         """
+        reading = self.read(answers)
+        if reading.unanswered:
+            raise InvalidConfig(
+                f"Every disputed field needs a value. Missing: {reading.unanswered!r:.300}."
+            )
+        if reading.errors:
+            raise next(iter(reading.errors.values()))
+        if reading.unknown:
+            raise InvalidConfig(f"The output has no fields named {reading.unknown!r:.300}.")
+        return reading.record
+
+    def read(self, answers: Mapping[str, Any]) -> Reading:
+        """Apply answers like `with_answers`, but return their problems instead of raising one."""
         disputes = {dispute.field: dispute for dispute in self.disputes}
         removed = tuple(name + end for name in answers if answers[name] is None for end in ".[")
-        if missing := [
-            name for name in disputes if not (name in answers or name.startswith(removed))
-        ]:
-            raise InvalidConfig(f"Every disputed field needs a value. Missing: {missing!r:.300}.")
+        reading = Reading(
+            unanswered=[it for it in disputes if not (it in answers or it.startswith(removed))]
+        )
         unused = dict(answers)
-        record = _Answers(unused, disputes).apply(self.record, (), self.shape)
-        if unused:
-            raise InvalidConfig(f"The output has no fields named {list(unused)!r:.300}.")
-        return record
+        reading.record = _Answers(unused, disputes, reading).apply(self.record, (), self.shape)
+        reading.unknown = list(unused)
+        return reading
 
 
 def items_of(value: Any) -> list[Any]:
@@ -111,6 +144,7 @@ def items_of(value: Any) -> list[Any]:
 class _Answers:
     unused: dict[str, Any]
     disputes: Mapping[str, Dispute]
+    reading: Reading
 
     def apply(self, value: Any, path: tuple[Any, ...], shape: Shape, is_item: bool = False) -> Any:
         """Return a part of the record with its answers."""
@@ -119,9 +153,14 @@ class _Answers:
             answer = self.unused.pop(name)
             offered = dispute.values if dispute else (value,)
             shape = shape.of_all(offered)
-            value = _resolve_answer(name, answer, offered, shape)
+            try:
+                value = self.reading.values[name] = _resolve_answer(name, answer, offered, shape)
+            except InvalidCell as error:
+                self.reading.errors[name] = error
+                return value
             is_cleared = shape.empty == "omitted" and not isinstance(answer, Choice)
             if value is None and (is_item or is_cleared or (dispute and dispute.is_optional)):
+                self.reading.removed.add(name)
                 return _REMOVED
         shape = shape.of(value)
         count = len(self.unused)
@@ -168,6 +207,10 @@ def _resolve_answer(name: str, answer: Any, offered: Sequence[Any], shape: Shape
     if (is_cell or isinstance(answer, str)) and answer not in offered:
         text = next((value for value in offered if isinstance(value, str)), None)
         answer = read_cell(answer, shape.of(text), notation, name)
+        if isinstance(answer, dt.datetime) and answer.tzinfo is None:
+            # A person who corrects a time means the zone in which it was shown.
+            shown = next((value for value in offered if isinstance(value, dt.datetime)), answer)
+            answer = answer.replace(tzinfo=shown.tzinfo)
     # Prefer the offered form of the value, such as a Decimal for a float.
     key = equality_digest(answer)
     return next((value for value in offered if equality_digest(value) == key), answer)

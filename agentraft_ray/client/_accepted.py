@@ -15,6 +15,7 @@ from agentraft_ray._protocol.command_types import Approve, Edit, Pick
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
+from agentraft_ray._values.cells import Cell
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.exact_json import exact_json
@@ -26,6 +27,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
 
+_PLAIN_TYPES = ("string", "datetime", "time")
 _MAX_ADDED_CHARS = 1_000_000
 _MAX_CHARS_PER_BYTE = 8  # The length of JSON, relative to the stored form of the same value.
 
@@ -112,6 +114,28 @@ class Offer:
             return exact_json(value)
         except (msgspec.DecodeError, RecursionError) as error:
             raise InvalidConfig(f"A record or list must be JSON: {error}") from None
+
+    def read_value(self, cell: Cell) -> Any:
+        """Return the whole value that a person has typed. A record or list is JSON."""
+        if self._is_free_text:
+            return self.with_answers({"": cell})
+        record = self.draft.record
+        shape = self.shape.of(record)
+        is_plain = shape.kind in ("number", "boolean", "date") or shape.type in _PLAIN_TYPES
+        if isinstance(cell.content, str) and not isinstance(record, str):
+            text = cell.content.strip()
+            if (
+                not (is_plain or shape.options)
+                or text == "null"
+                or text.startswith(('"', "{", "["))
+            ):
+                try:
+                    return exact_json(text)
+                except (msgspec.DecodeError, RecursionError) as error:
+                    raise InvalidConfig(
+                        f"the value must be JSON, because the output is not a string: {error}"
+                    ) from None
+        return Draft(record, (), self.shape).with_answers({"": cell})
 
     def narrow_to(self, candidate: str) -> Offer:
         """Return the offer of one candidate or decided value, or raise InvalidConfig."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import json
 import logging
 import time
 import uuid
@@ -45,6 +47,9 @@ from agentraft_ray._protocol.waits import (
     open_waits,
 )
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray._values.cells import STANDARD, Cell, InvalidCell, read_cell
+from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.commands import (
     MAX_ANSWER_CHARS,
@@ -60,6 +65,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import batch_of, index_entries
 from agentraft_ray.client._accepted import Offer
+from agentraft_ray.client._answer_fields import AnswerFields
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
 from agentraft_ray.client._pending_decisions import (
@@ -83,7 +89,8 @@ class Decision:
         wait_id: The `WaitView.id` of the wait.
         kind: One of `WaitView.decisions`.
         value: The answer, or the accepted value. By default, an output is accepted as it is.
-        fields: Instead of `value`, the fields to change. See `Client.accept`.
+        fields: Instead of `value`, the fields to change, or those of an answer with a schema. See
+            `Client.accept`.
         candidate: The `CandidateView.id` of the output to accept, or to change with `fields`.
         effects: For the answers "same" and "undone", the ids of the `WaitView.effects` that they
             are about. They are required if the question lists several effects.
@@ -175,11 +182,13 @@ class RunDecisions:
         taken = self._fold.decisions.get(wait_id, ())
         return [*taken, *(item for item in pending if item.wait == wait_id)]
 
-    def supporters(self, motion: str) -> set[str]:
-        """Return the reviewers who have endorsed a decision, with their names in one case."""
+    def endorsements(self, wait_id: str) -> list[Endorse]:
+        """Return the latest endorsement of each reviewer for a wait that needs several."""
         pending = (item for item in self._pending if isinstance(item, Endorse))
-        endorsements = (*self._fold.endorsements, *pending)
-        return {item.by.casefold() for item in endorsements if item.motion == motion}
+        # A command may be both taken and pending, or be sent twice. Its first place counts.
+        distinct = {item.id: item for item in (*self._fold.endorsements, *pending)}
+        latest = {item.by.casefold(): item for item in distinct.values() if item.wait == wait_id}
+        return list(latest.values())
 
     def undecided_waits(self) -> list[OpenWait]:
         """Return the open waits that no pending command ends."""
@@ -282,6 +291,8 @@ class RunDecisions:
         """Return the command for a decision. See `Client.decide` for the errors."""
         wait = self.wait(decision.wait_id)
         run_id = self.state.run_id
+        if decision.kind == "answer" and "answer" in wait.offered:
+            decision = _with_answer_text(decision, wait)
         if problem := _describe_mismatch(decision, wait):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
         command: DecisionCommand = _command_of(decision, command_id or uuid.uuid4().hex)
@@ -348,6 +359,18 @@ def _texts(given: Sequence[str]) -> tuple[str, ...]:
     return (given,) if isinstance(given, str) else tuple(sorted(map(str, given)))
 
 
+def _with_answer_text(decision: Decision, wait: OpenWait) -> Decision:
+    """Return a decision with the text that the step reads in place of a person's entries."""
+    if isinstance(decision.value, Cell):
+        text = AnswerFields(wait.question).text_of_cell(decision.value)
+    elif decision.value is ... and decision.fields and not wait.question.options:
+        answer = AnswerFields(wait.question)
+        text = answer.text_of(answer.draft.with_answers(decision.fields))
+    else:
+        return decision
+    return dataclasses.replace(decision, value=text, fields=None)
+
+
 def _has_value(decision: Decision) -> bool:
     return decision.value is not ... or bool(decision.fields or decision.candidate)
 
@@ -386,6 +409,8 @@ def _accepting(offer: Offer, decision: Decision, command: Approve) -> Approve | 
         elif offer.candidates and offer.needs_value and not offer.merged:
             raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
         value = offer.with_answers(decision.fields or {})
+    elif isinstance(value, Cell):
+        value = offer.read_value(value)
     return offer.accepting(value, command, needs_approval=decision.needs_approval)
 
 
@@ -457,8 +482,10 @@ async def deliver(
     is_completion = wait.about == "failure"
     if state.finished is not None:
         await reopen(logs, run_id, by=command.by, anew=is_completion, is_completion=is_completion)
-    if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
-        return missing
+    if reviewers > 1:
+        missing = reviewers - await _endorse(logs, folds, state, wait, command)
+        if missing > 0:
+            return missing
     if isinstance(command, Release):
         await release_unknown(logs, wait.lease, command.by)
         return 0
@@ -542,11 +569,31 @@ async def _send_final(logs: RunLogs, pending: PendingDecision) -> None:
         _log.warning("A decision had no effect: %s", error, extra={"run_id": pending.run_id})
 
 
-async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: ReviewCommand) -> int:
+async def _endorse(
+    logs: RunLogs, folds: FoldCache, state: RunState, wait: OpenWait, command: ReviewCommand
+) -> int:
     """Record one reviewer's support for a decision, and return the number of its supporters."""
-    motion = digest_of_parts(*map(str.encode, (command.wait, command.kind, *command.choice))).hex()
-    note = command.note or " ".join(command.choice)
-    endorsement = Endorse(f"{command.id}-endorse", command.by, motion=motion, note=note)
-    await push(logs, run_id, stored_command(endorsement))
-    run = await RunDecisions.read(logs, run_id, folds)
-    return len(run.supporters(motion))
+    endorsement = Endorse(
+        f"{command.id}-endorse",
+        command.by,
+        motion=_motion(state, wait, command),
+        note=command.note,
+        wait=wait.id,
+        decision=command.kind,
+        choice=plain_text(" ".join(command.choice), MAX_TEXT_CHARS),
+    )
+    await push(logs, state.run_id, stored_command(endorsement))
+    run = await RunDecisions.read(logs, state.run_id, folds)
+    return sum(item.motion == endorsement.motion for item in run.endorsements(wait.id))
+
+
+def _motion(state: RunState, wait: OpenWait, command: ReviewCommand) -> str:
+    """Return a digest of a decision that does not depend on the spelling of its value."""
+    choice = [text.encode() for text in command.choice]
+    if isinstance(command, Answer) and not wait.question.options:
+        choice[0] = AnswerFields(wait.question).digest(command.text)
+    elif isinstance(command, Edit):
+        with contextlib.suppress(InvalidCell):
+            shape = Shape.decode(state.plan.step(wait.step).shape)
+            choice[0] = equality_digest(read_cell(json.loads(command.text), shape, STANDARD))
+    return digest_of_parts(command.kind.encode(), *choice).hex()

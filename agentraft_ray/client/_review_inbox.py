@@ -213,7 +213,7 @@ class ReviewInbox:
         if run is None or run.state.index <= position:  # An entry is written before its record.
             return None
         return [
-            await review_entry(self._logs, run.state, wait)
+            await review_entry(self._logs, run, wait)
             for wait in run.undecided_waits()
             if cursor_of(run_id, wait.entry(run.state)) == cursor
         ]
@@ -246,7 +246,7 @@ class ReviewInbox:
             WaitEnded: The wait has ended or has been decided.
         """
         run = await RunDecisions.read(self._logs, run_id)
-        return await review_item(self._logs, run.state, run.wait(wait_id), max_chars)
+        return await review_item(self._logs, run, run.wait(wait_id), max_chars)
 
     async def with_same_cause(self, run_id: str, wait_id: str) -> list[WaitView]:
         """Return a question whether an effect has happened, and the others with its cause.

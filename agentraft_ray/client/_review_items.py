@@ -13,7 +13,7 @@ from agentraft_ray._protocol.decisions import describe, describe_objection
 from agentraft_ray._protocol.hints import notes_for
 from agentraft_ray._protocol.records import Certificate, Payload, abbreviate
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
+from agentraft_ray._protocol.waits import DECISION_OF, OpenWait, earlier_decisions
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
@@ -23,7 +23,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of, cursor_of
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import located_task, row_ids
-from agentraft_ray.client._decisions import inherited_objections
+from agentraft_ray.client._decisions import RunDecisions, inherited_objections
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._send_back import earlier_steps
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
@@ -116,6 +116,25 @@ class EarlierStep:
     notes: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProposedDecision:
+    """A reviewer's latest decision on a wait that needs the same decision from several reviewers.
+
+    Attributes:
+        by: The reviewer's name.
+        kind: One of `WaitView.decisions`.
+        value: The answer, the edit as JSON or the id of the candidate, or "".
+        note: The reviewer's note.
+        supporters: The number of reviewers who have made this decision, including this one.
+    """
+
+    by: str
+    kind: str
+    value: str
+    note: str
+    supporters: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class ReviewEntry:
     """A wait in the list of the review inbox.
@@ -132,6 +151,7 @@ class ReviewEntry:
         score: How suspect the waiting or blamed output is, from 0 to 1, or None without a verdict.
         disputed: The names of up to 100 fields on which the voters did not agree.
         cursor: The `after` value that selects the following entries.
+        proposed: The decisions that wait for the agreement of further reviewers.
     """
 
     wait: WaitView
@@ -145,6 +165,7 @@ class ReviewEntry:
     disputed: tuple[str, ...]
     score: float | None
     cursor: str
+    proposed: tuple[ProposedDecision, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,8 +207,10 @@ def scored_cursor(cursor: str, score: float | None) -> str:
     return f"{cursor}~{score!r}" if score else cursor
 
 
-async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> ReviewEntry:
+async def review_entry(logs: RunLogs, run: RunDecisions, wait: OpenWait) -> ReviewEntry:
     """Return the entry of a wait."""
+    state = run.state
+    endorsements = run.endorsements(wait.id)
     view = wait_view(state, wait)
     findings = [f"invalid edit: {view.invalid_edit.problem}"] if view.invalid_edit else []
     if (verdict := view.verdict) is not None and verdict.kind != "pass":
@@ -212,13 +235,24 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         disputed=tuple(one.field for one in count.fields if not one.is_agreed) if count else (),
         score=score,
         cursor=scored_cursor(cursor_of(state.run_id, wait.entry(state)), score),
+        proposed=tuple(
+            ProposedDecision(
+                by=item.by,
+                kind=DECISION_OF[item.decision],
+                value=item.choice,
+                note=item.note,
+                supporters=sum(other.motion == item.motion for other in endorsements),
+            )
+            for item in endorsements
+        ),
     )
 
 
 async def review_item(
-    logs: RunLogs, state: RunState, wait: OpenWait, max_chars: int | None
+    logs: RunLogs, run: RunDecisions, wait: OpenWait, max_chars: int | None
 ) -> ReviewItem:
-    """Return the item of a wait. `state` must not change during the call."""
+    """Return the item of a wait. The run's state must not change during the call."""
+    state = run.state
 
     async def read(payload: Payload) -> bytes:
         return await payload_data(logs, state.run_id, payload, wait.position)
@@ -226,7 +260,7 @@ async def review_item(
     outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
     parents = await outputs.fetch(state.plan.parents(wait.step))
     effects = [item for item in await outputs.actions() if not isinstance(item, BlockedAction)]
-    entry = replace(await review_entry(logs, state, wait), goal=state.task.goal)
+    entry = replace(await review_entry(logs, run, wait), goal=state.task.goal)
     task = await located_task(logs, state)
     proposal = state.proposed[wait.step] if wait.about == "output" else None
     offer = await Offer.read(logs, state, wait) if wait.takes_value else None
@@ -248,8 +282,8 @@ async def review_item(
     earlier = [item for item in reversed(earlier_decisions(state, wait)) if item.kind != "lost"]
     decided = [(item, offer.decided[item.output.id]) for item in earlier if offer]
     steps = [
-        (run.plan, step, await _committed_output(logs, run, step), _notes(run, step))
-        for run, step in (await earlier_steps(logs, state, wait)).values()
+        (owner.plan, step, await _committed_output(logs, owner, step), _notes(owner, step))
+        for owner, step in (await earlier_steps(logs, state, wait)).values()
     ]
 
     def build_item() -> ReviewItem:

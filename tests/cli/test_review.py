@@ -279,3 +279,31 @@ pipeline = Step("reply", lambda ctx: f"Hint: {ctx.hint}", needs_approval=True)
     agentraft("resume", run_id, code=3)
     assert "Hint: Be casual." in agentraft("review", run_id).out
     agentraft("cancel", run_id)
+
+
+AMOUNTS = """
+from dataclasses import dataclass
+from decimal import Decimal
+from agentraft_ray import Pipeline, Step
+
+@dataclass
+class Order:
+    count: int
+    is_urgent: bool
+
+def ask(ctx) -> str:
+    return f"{ctx.ask('Amount?', schema=Decimal)} {ctx.ask('Order?', schema=Order)}"
+
+pipeline = Pipeline([Step("ask", ask)])
+"""
+
+
+def test_typed_answers_are_read_in_their_type(agentraft: Agentraft, project: Path) -> None:
+    (project / "amounts.py").write_text(AMOUNTS)
+    run_id = uuid.uuid4().hex
+    agentraft("run", "amounts:pipeline", "--goal", "Pay", "--id", run_id, code=3)
+    assert "two meanings" in agentraft("review", run_id, "answer", "1.234", code=2).err
+    agentraft("review", run_id, "answer", "1.234,50")
+    agentraft("resume", run_id, code=3)
+    agentraft("review", run_id, "answer", "--field", "count=17,0", "--field", "is_urgent=WAHR")
+    assert "1234.50 Order(count=17, is_urgent=True)" in agentraft("resume", run_id).out

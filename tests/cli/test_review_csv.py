@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import csv
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
+from pydantic import Field
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._cli.review_csv import export_items, import_decisions
@@ -83,14 +84,16 @@ async def test_repeated_column_is_invalid(tmp_path: Path) -> None:
         await import_decisions(sheet.coordinator.client, sheet.path, "ann")
 
 
-def count(_: object) -> int:
+def count(_: object) -> Annotated[int, Field(le=2)]:
     return 1
 
 
 async def test_invalid_edit_returns_with_its_text(tmp_path: Path) -> None:
     sheet = Sheet(tmp_path, Step("count", count, needs_approval=True))
-    await sheet.decide("accept", value="2.5")
-    assert (await sheet.row())["value"] == "2.5"
+    with pytest.raises(InvalidConfig, match="must be a whole number"):
+        await sheet.decide("accept", value="2.5")
+    await sheet.decide("accept", value="3,0")
+    assert (await sheet.row())["value"] == "3"
     with pytest.raises(InvalidConfig, match="'value' cell"):
         await sheet.decide("accept")
 

@@ -834,8 +834,8 @@ async def test_approvers_rule_can_require_two_reviewers() -> None:
         log = (await server.client.get("/v1/runs/large/timeline")).json()["entries"]
         verdict_data = [entry["detail"] for entry in log if entry["kind"] == "command"]
         assert {
-            "endorse by ann (no effect)",
-            "endorse by bob (no effect)",
+            "accept proposed by ann",
+            "accept proposed by bob",
             "accept by bob",
         } <= set(verdict_data)
 
