@@ -59,10 +59,11 @@ def read_text_file(path: str | os.PathLike[str], max_bytes: int = MAX_TEXT_BYTES
         OSError: The file cannot be read.
     """
     data = bytearray()
-    with Path(path).open("rb") as file:  # The size of a pipe is not known in advance.
-        while len(data) <= max_bytes and (chunk := file.read(_CHUNK_BYTES)):
+    with Path(path).open("rb") as file:
+        size_bytes = os.fstat(file.fileno()).st_size  # That of a pipe is not known in advance.
+        while max(size_bytes, len(data)) <= max_bytes and (chunk := file.read(_CHUNK_BYTES)):
             data += chunk
-    if len(data) > max_bytes:
+    if max(size_bytes, len(data)) > max_bytes:
         raise InvalidConfig(
             f"{path} must have at most {max_bytes // 1024**2:,} MiB, got more. Check that it is "
             "the right file."

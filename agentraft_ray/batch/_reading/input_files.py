@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import hashlib
+import itertools
 import math
 import os
 import re
@@ -20,6 +21,7 @@ from agentraft_ray.errors import InvalidConfig
 __all__ = ["InputFile", "list_files", "matches_glob"]
 
 # The folder that marks each table format, the pattern of a file in it, and the format's reader.
+MAX_INPUT_FILES = 5_000_000
 _TABLE_FORMATS = {
     "_delta_log": (r".+", "deltalake.DeltaTable(path).scan()"),
     ".hoodie": (r".+", "ray.data.read_hudi"),
@@ -86,6 +88,17 @@ class _RemoteFiles:
         return (entry.path for entry in found if entry.is_file)
 
 
+def _list_names(paths: Iterable[str], root: str) -> list[str]:
+    """Return the sorted names of the paths below `root`, which are held in memory."""
+    found = list(itertools.islice(paths, MAX_INPUT_FILES + 1))
+    if len(found) > MAX_INPUT_FILES:
+        raise InvalidConfig(
+            f"The input folder {root!r} must have at most {MAX_INPUT_FILES:,} files, got more. "
+            "Run a batch for each subfolder, or list the files in a table."
+        )
+    return sorted(path[len(root) + 1 :] for path in found)
+
+
 def list_files(
     url: str, select: Callable[[list[str], list[str]], list[str]]
 ) -> tuple[list[InputFile], tuple[str, ...]]:
@@ -102,11 +115,7 @@ def list_files(
     root = system.root
     depth = math.inf if "**" in pattern else len(pattern)
     location = remote_url(folder) or root
-    names = (
-        []
-        if system.is_file
-        else sorted(path[len(root) + 1 :] for path in system.below(root, depth))
-    )
+    names = [] if system.is_file else _list_names(system.below(root, depth), root)
     _reject_tables(f"{root}/{name}" for name in names)
     if any(name.lower().endswith((".parquet", ".pq")) for name in (root, *names)):
         parents = system.parents if depth == math.inf else [root, *system.parents]
