@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace as dataclass_replace
@@ -22,6 +23,10 @@ class OutputCodec(Protocol):
     def encode(self, value: Any, /) -> bytes: ...
 
     def decode(self, data: bytes, /) -> Any: ...
+
+
+MAX_STEPS = 100_000
+"""Declared steps are held in memory. The copies of `Pipeline.repeat` are not, and do not count."""
 
 
 class Pipeline:
@@ -47,8 +52,8 @@ class Pipeline:
             the verifiers cannot decide on an output.
 
     Raises:
-        InvalidPipeline: There are no steps, two steps have the same name, or `after` names an
-            unknown step or forms a cycle.
+        InvalidPipeline: There are no steps or over 100,000, two steps have the same name, or
+            `after` names an unknown step or forms a cycle.
     """
 
     def __init__(
@@ -63,6 +68,12 @@ class Pipeline:
         self.repeats = 1
         # Cached by `runtime.outputs.output_types`, and never pickled.
         self.output_types: Sequence[OutputCodec] | None = None
+        steps = tuple(itertools.islice(steps, MAX_STEPS + 1))
+        if len(steps) > MAX_STEPS:
+            raise InvalidPipeline(
+                f"pipeline {name!r} must have at most {MAX_STEPS:,} steps, got more. Use "
+                "Pipeline.repeat for a long chain, or a batch for many items."
+            )
         self._block = tuple(
             item if isinstance(item, Step) else Step(function_name(item), item) for item in steps
         )

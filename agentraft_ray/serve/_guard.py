@@ -1,4 +1,4 @@
-"""ASGI middleware for authentication, host and origin checks, and the size of requests."""
+"""ASGI middleware for authentication, host and origin checks, and the limits on requests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -20,6 +20,9 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
+
+MAX_OPEN_REQUESTS = 20_000
+"""Each open request holds its body in memory. One client may have half of them."""
 
 _MAX_TOKEN_CHARS = 1_000
 _API = "/v1/"
@@ -45,6 +48,7 @@ class RequestGuard:
         self._app = app
         self._settings = settings
         self._tokens = tokens
+        self._requests = Shares(MAX_OPEN_REQUESTS, "requests")
         self._hosts = {
             "localhost",
             "127.0.0.1",
@@ -65,17 +69,22 @@ class RequestGuard:
             name.decode("latin-1").lower(): value.decode("latin-1")
             for name, value in scope["headers"]
         }
-        try:
-            if self._settings.allowed_hosts and _route(scope) != _HEALTH:
-                self._check_host_and_origin(scope["method"], headers)
-            principal = self._check_client(scope, headers) if is_api else VISITOR
-            scope.setdefault("state", {})["principal"] = principal
-            if scope["method"] not in _SAFE:
-                receive = await self._read_body(headers, receive)
-        except Refusal as refusal:
-            await _send_problem(refusal, send)
-            return
-        await self._app(scope, receive, _with_headers(send, is_api=is_api))
+        with ExitStack() as slot:
+            try:
+                if self._settings.allowed_hosts and _route(scope) != _HEALTH:
+                    self._check_host_and_origin(scope["method"], headers)
+                principal = self._check_client(scope, headers) if is_api else VISITOR
+                scope.setdefault("state", {})["principal"] = principal
+                if (
+                    is_api or scope["method"] not in _SAFE
+                ):  # Probes and pages are never turned away.
+                    slot.enter_context(self._requests.one(principal.name))
+                if scope["method"] not in _SAFE:
+                    receive = await self._read_body(headers, receive)
+            except Refusal as refusal:
+                await _send_problem(refusal, send)
+                return
+            await self._app(scope, receive, _with_headers(send, is_api=is_api))
 
     def _check_client(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Principal:
         """Authenticate a request, and return its principal. Raises Refusal."""
