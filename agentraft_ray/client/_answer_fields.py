@@ -50,8 +50,10 @@ class AnswerFields:
         )
         declared = json.loads(question.form) if question.form else {"type": "string"}
         self.schema = _UNTYPED_RESULT if self._is_untyped_result else _simplify(declared, declared)
+        if self.schema.get("type") == ["string", "null"] and "enum" not in self.schema:
+            self.schema = self.schema | {"type": "string"}  # The step would read "null" as text.
         shape = shape_of_schema(self.schema)
-        blank = shape.blank()
+        blank: Any = None if shape.empty else shape.blank()
         if self._is_untyped_result:
             blank["kind_of_result"] = _TEXT
         self.draft = Draft(blank, (), shape)
@@ -111,7 +113,7 @@ def _simplify(schema: Any, root: Schema, depth: int = 0) -> dict[str, Any]:
         case "array" if "prefixItems" not in own:
             own["items"] = _simplify(own.get("items"), root, depth)
         case "object" | "array":
-            del own["type"]
+            return {"description": own.get("description", "")}
     return own
 
 

@@ -16,7 +16,7 @@ from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["NO_PIPELINE", "checked_edit", "correction", "refusals_of_failed_step"]
+__all__ = ["NO_PIPELINE", "checked_edit", "correction", "edit_in_type", "refusals_of_failed_step"]
 
 NO_PIPELINE = (
     "This process cannot load the pipeline, which has the result's type. Call Coordinator.correct "
@@ -53,19 +53,24 @@ async def _refusals(logs: RunLogs, state: RunState, step: int) -> list[HumanDeci
     return found
 
 
+def edit_in_type(state: RunState, step: int, edit: Edit, compiled: CompiledPipeline) -> Edit | None:
+    """Return an edit with its value or its problem, or None if the pipeline lacks the step."""
+    plan = compiled.plan
+    index = plan.index_of(state.plan.name(step))
+    if index is None or plan.spec.name != state.plan.spec.name:
+        return None
+    declared = compiled.output_types[index % plan.width]
+    return typed_edit(edit, declared, compiled.limits.max_payload_bytes)
+
+
 def checked_edit(state: RunState, step: int, edit: Edit, compiled: CompiledPipeline) -> bytes:
     """Return the encoded value of an edit in the type of its step, or raise InvalidConfig."""
-    name = state.plan.name(step)
-    plan = compiled.plan
-    if (index := plan.index_of(name)) is None or plan.spec.name != state.plan.spec.name:
+    if (typed := edit_in_type(state, step, edit, compiled)) is None:
+        name = state.plan.name(step)
         problem = f"the pipeline must be {state.plan.spec.name!r} and have the step {name!r}."
-    else:
-        declared = compiled.output_types[index % plan.width]
-        edit = typed_edit(edit, declared, compiled.limits.max_payload_bytes)
-        problem = edit.problem
-    if problem:
-        raise InvalidConfig(f"run {state.run_id} was not corrected: {problem}")
-    return edit.data
+    elif not (problem := typed.problem):
+        return typed.data
+    raise InvalidConfig(f"run {state.run_id} was not corrected: {problem}")
 
 
 def correction(

@@ -363,9 +363,11 @@ def _with_answer_text(decision: Decision, wait: OpenWait) -> Decision:
     """Return a decision with the text that the step reads in place of a person's entries."""
     if isinstance(decision.value, Cell):
         text = AnswerFields(wait.question).text_of_cell(decision.value)
-    elif decision.value is ... and decision.fields and not wait.question.options:
+    elif wait.question.options:
+        return decision
+    elif decision.value is ... and (decision.fields or wait.question.form):
         answer = AnswerFields(wait.question)
-        text = answer.text_of(answer.draft.with_answers(decision.fields))
+        text = answer.text_of(answer.draft.with_answers(decision.fields or {}))
     else:
         return decision
     return dataclasses.replace(decision, value=text, fields=None)

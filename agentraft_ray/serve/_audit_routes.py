@@ -7,20 +7,25 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Path, Query
+from pydantic import Field
 
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.coordinator._wrap import create_coordinator
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
 from agentraft_ray.evaluation._audit.sample import Judgment
 from agentraft_ray.serve._auth import Principal, check_may_correct, check_pipeline_access
 from agentraft_ray.serve._form import Form, build_field, build_form
-from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
+from agentraft_ray.serve._form_check import FormCheck, check_output
+from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, RunPath, Serving
 from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
+from agentraft_ray.serve._services import Services
 
-__all__ = ["BatchName", "Session", "audit_router", "truncate"]
+__all__ = ["BatchName", "Session", "audit_router", "correction_obstacle", "truncate"]
 
 _MAX_CHARS = 200_000
 
@@ -42,6 +47,9 @@ class AuditLabel(FormAnswers):
     run_id: RunId
     label: Judgment | None = None
     value: Any = None
+    earlier_session: str | None = Field(
+        None, max_length=100, description="To revise a label: the session that has given it."
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +67,23 @@ class AuditItemView:
 class AuditView:
     """A batch's estimated error rate, a summary of it in `text`, and the next output to label.
 
-    All fields are null or empty until a sample has been drawn.
+    All fields are null or empty until a sample has been drawn. `obstacle` is the reason why the
+    client cannot correct a result, or "".
     """
 
     estimate: AuditEstimate | None = None
     text: str = ""
     next: AuditItemView | None = None
+    obstacle: str = ""
+
+
+def correction_obstacle(services: Services, principal: Principal) -> str:
+    """Return the reason why `check_may_correct` rejects a client, in plain words, or ""."""
+    if not services.approvers.is_default:
+        return "Results cannot be corrected here, because this server has rules for approvals."
+    if {"operate", "overrule"} <= principal.scopes:
+        return ""
+    return "A correction needs a token with the scopes operate and overrule."
 
 
 async def _audit(name: str, services: Serving, principal: Principal) -> Audit:
@@ -104,6 +123,31 @@ async def draw_audit_sample(
     return await _build_view(audit, services, principal, session)
 
 
+@audit_router.get("/rows/{run_id}", response_model=AuditItemView)
+async def read_sampled_row(
+    name: BatchName, run_id: RunPath, services: Serving, principal: Reader, _: HeavySlot
+) -> AuditItemView:
+    """Return a row of the sample as it was drawn, even if it has a label."""
+    audit = await _audit(name, services, principal)
+    return await _build_item_view(await audit.item(run_id), services)
+
+
+@audit_router.post("/labels/check", response_model=FormCheck)
+async def check_audit_form(
+    name: BatchName, body: AuditLabel, services: Serving, principal: Operator, _: HeavySlot
+) -> FormCheck:
+    """Validate the changes in the form of a sampled row, without saving them."""
+    item = await (await _audit(name, services, principal)).item(body.run_id)
+    offer = Offer(item.encoded, {}, b"", False, Shape.decode(item.shape))
+    state = compiled = step = None
+    with suppress(RunExpired, RunNotFound):
+        state = await services.client.logs.fold(item.run_id)
+        compiled = await services.pipeline_of(item.run_id)
+        step = state.plan.index_of(item.step)
+    compiled = None if step is None else compiled
+    return await user_threads.run(check_output, offer, body.answers, state, step or 0, compiled)
+
+
 @audit_router.post("/labels", response_model=AuditView)
 async def label_audited_output(
     name: BatchName,
@@ -134,7 +178,7 @@ async def label_audited_output(
             value=value,
             fields=body.answers,
             by=principal.name,
-            session=session,
+            session=session if body.earlier_session is None else body.earlier_session,
         )
     return await _build_view(audit, services, principal, session)
 
@@ -148,7 +192,9 @@ async def _build_view(
     else:
         row = next(iter(await audit.unlabelled()), None)
     item = await _build_item_view(row, services) if row else None
-    return AuditView(estimate, "\n".join(estimate.summary()), item)
+    return AuditView(
+        estimate, "\n".join(estimate.summary()), item, correction_obstacle(services, principal)
+    )
 
 
 async def _build_item_view(item: AuditItem, services: Serving) -> AuditItemView:

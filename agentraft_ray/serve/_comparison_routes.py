@@ -19,7 +19,7 @@ from agentraft_ray.batch import AsyncBatch, BatchComparison, BatchStatus, Compar
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.evaluation import ComparisonAudit, ComparisonItem
 from agentraft_ray.evaluation._audit.comparison import Choice
-from agentraft_ray.serve._audit_routes import BatchName, Session, truncate
+from agentraft_ray.serve._audit_routes import BatchName, Session, correction_obstacle, truncate
 from agentraft_ray.serve._auth import check_may_correct, check_pipeline_access
 from agentraft_ray.serve._batch_pages import BatchPages, preview
 from agentraft_ray.serve._batch_routes import private_folder
@@ -45,6 +45,7 @@ class DifferenceView(BaseModel):
 
     An output is null if it has not shipped. A grade is "right", "wrong", "not shipped" or null.
     `step` is null, unless the outputs are those of an earlier step that a reviewer has changed.
+    A run is null if the row has not run in that batch.
     """
 
     id: str
@@ -59,12 +60,15 @@ class DifferenceView(BaseModel):
     old_effects: list[str]
     new_effects: list[str]
     step: str | None
+    old_run: str | None = None
+    new_run: str | None = None
 
 
 class ComparisonView(BaseModel):
     """A `BatchComparison`, with its `summary` and one page of its `differences`.
 
     `changes` counts all rows that differ. `draw_size` is 0 until rows have been drawn for labels.
+    `obstacle` is the reason why the client cannot label them, or "".
     """
 
     verdict: Literal["better", "worse", "undecided"]
@@ -80,6 +84,7 @@ class ComparisonView(BaseModel):
     draw_size: int
     changes: dict[Change, int]
     differences: list[DifferenceView]
+    obstacle: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +110,14 @@ class ComparisonItemView:
 class DrawView:
     """The size of the draw or 0, and the next row that no other auditor holds.
 
-    Only `GET` returns `unlabelled`, because counting reads every drawn row.
+    Only `GET` returns `unlabelled`, because counting reads every drawn row. `obstacle` is the
+    reason why the client cannot label, or "".
     """
 
     size: int = 0
     unlabelled: int | None = None
     next: ComparisonItemView | None = None
+    obstacle: str = ""
 
 
 class ComparisonLabel(BaseModel, extra="forbid"):
@@ -123,6 +130,7 @@ class ComparisonLabel(BaseModel, extra="forbid"):
 @dataclass(frozen=True, slots=True)
 class _Pair:
     old: BatchPages
+    new: BatchPages
     audit: ComparisonAudit
 
 
@@ -138,7 +146,10 @@ async def _pair(
         for batch in (name, new):
             status = await AsyncBatch(services.client, batch).status(refresh=False)
             check_pipeline_access(principal, status.pipeline)
-    return _Pair(BatchPages(services.client, name), ComparisonAudit(services.client, name, new))
+    client = services.client
+    return _Pair(
+        BatchPages(client, name), BatchPages(client, new), ComparisonAudit(client, name, new)
+    )
 
 
 _NamedPair = Annotated[_Pair, Depends(_pair)]
@@ -154,6 +165,8 @@ async def list_experiments(name: BatchName, services: Serving, _: Reader) -> lis
 async def compare_batches(
     _: HeavySlot,
     pair: _NamedPair,
+    services: Serving,
+    principal: Reader,
     change: Annotated[Change | None, Query(description="Selects the listed rows.")] = None,
     start: Annotated[int, Query(ge=0, description="The number of listed rows to skip.")] = 0,
     limit: Annotated[int, Query(ge=1, le=_MAX_ROWS)] = 50,
@@ -162,6 +175,11 @@ async def compare_batches(
     comparison = await pair.audit.comparison()
     listed = range(start, start + limit)
     changes, differences = await runtime_threads.run(_page, comparison, change, listed)
+    ids = [row.id for row in differences]
+    old_runs, new_runs = [await _find_runs(batch, ids) for batch in (pair.old, pair.new)]
+    for row in differences:
+        row.old_run = old_runs.get(row.id)
+        row.new_run = new_runs.get(row.id)
     return ComparisonView(
         verdict=comparison.verdict,
         is_optimistic=bool(comparison.optimism),
@@ -176,7 +194,14 @@ async def compare_batches(
         draw_size=await pair.audit.size(),
         changes=changes,
         differences=differences,
+        obstacle=correction_obstacle(services, principal),
     )
+
+
+async def _find_runs(batch: BatchPages, ids: list[str]) -> dict[str | None, str | None]:
+    """Return the id of each row's run, by the row's id."""
+    rows = await batch.select(RowFilter(ids=ids), ROW_STATUSES, 0, len(ids)) if ids else []
+    return {entry.id: run_id for entry, run_id in rows}
 
 
 def _page(
@@ -214,16 +239,25 @@ async def export_differences(
 
 @comparison_router.get(f"{_PAIR}/draw", response_model=DrawView)
 async def read_draw(
-    _: HeavySlot, pair: _NamedPair, principal: Reader, session: Session = ""
+    _: HeavySlot, pair: _NamedPair, services: Serving, principal: Reader, session: Session = ""
 ) -> DrawView:
     """Return the next of the drawn rows that differ."""
     if not (size := await pair.audit.size()):
         return DrawView()
     items = await pair.audit.unlabelled(None)
     item = items[0] if items else None
-    if item and {"operate", "overrule"} <= principal.scopes:
+    obstacle = correction_obstacle(services, principal)
+    if item and not obstacle:
         item = await pair.audit.claim_next(principal.name, session)
-    return DrawView(size, len(items), await _build_item_view(pair, item))
+    return DrawView(size, len(items), await _build_item_view(pair, item), obstacle)
+
+
+@comparison_router.get(f"{_PAIR}/draw/row", response_model=ComparisonItemView)
+async def read_drawn_row(
+    _: HeavySlot, pair: _NamedPair, row_id: Annotated[str, Query(max_length=2_000)]
+) -> ComparisonItemView | None:
+    """Return a drawn row, even if it has a label."""
+    return await _build_item_view(pair, await pair.audit.item(row_id))
 
 
 @comparison_router.post(f"{_PAIR}/draw", response_model=DrawView)
@@ -272,7 +306,7 @@ async def _build_inputs_form(batch: BatchPages, item: ComparisonItem) -> Form:
     """Return a form without the outputs of earlier steps, which would reveal the old side."""
     inputs = [(name, it) for name, it in item.inputs.items() if not _is_id(it, item.row_id)]
     sources = FormSources(inputs, [])
-    [(_, run_id)] = await batch.select(RowFilter(ids=[item.row_id]), ROW_STATUSES, 0, 1)
+    run_id = (await _find_runs(batch, [item.row_id])).get(item.row_id)
     documents = await runtime_threads.run(sources.documents)
     return Form(run_id or "", documents, await runtime_threads.run(build_context, sources), None)
 

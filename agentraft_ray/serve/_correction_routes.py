@@ -13,6 +13,7 @@ from agentraft_ray.batch._quality.corrections import correct
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._corrections import NO_PIPELINE, refusals_of_failed_step
 from agentraft_ray.client._decisions import Decision, RunDecisions
+from agentraft_ray.serve._audit_routes import correction_obstacle
 from agentraft_ray.serve._auth import authorize, check_pipeline_access
 from agentraft_ray.serve._form import Form, build_form
 from agentraft_ray.serve._routes import Decider, HeavySlot, Reader, RunPath, Serving, deliver
@@ -57,9 +58,8 @@ async def get_result_form(
     offer = await Offer.read(logs, run.state, wait)
     form = await build_form(logs, run_id, offer.draft, offer.output)
     if wait.about == "result":
-        return ResultForm(
-            form, wait.id, "" if await services.pipeline_of(run_id) else NO_PIPELINE, ""
-        )
+        obstacle = "" if await services.pipeline_of(run_id) else NO_PIPELINE
+        return ResultForm(form, wait.id, correction_obstacle(services, principal) or obstacle, "")
     refusals = [] if wait.subject else await refusals_of_failed_step(logs, run.state, wait.step)
     notes = [f"Step {run.state.plan.name(wait.step)} has failed", wait.question.text]
     notes += map(describe, refusals[-1:])

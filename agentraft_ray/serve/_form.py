@@ -1,7 +1,9 @@
-"""The form in which a human checks a value beside its documents. See `static/record-form.js`."""
+"""The form in which a human checks a value beside its documents. See `static/form.js`."""
 
 from __future__ import annotations
 
+import contextlib
+import datetime as dt
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -14,12 +16,20 @@ from agentraft_ray._values.disputes import Dispute, Draft, items_of, path_text
 from agentraft_ray._values.file import as_file
 from agentraft_ray._values.folders.value import Folder
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.json_schema import Schema
 from agentraft_ray._values.shapes import FieldKind, Shape, kind_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._diffs import FolderDiff, folder_diff
 from agentraft_ray.serve._documents import FormDocument, FormSources, display_name
 
 _MAX_COMPARED_CHARS = 2_000  # The comparison takes quadratic time.
+_PLACEHOLDERS = {
+    "integer": "Whole number",
+    **dict.fromkeys(("number", "decimal", "any number"), "Number"),
+    **dict.fromkeys(("date", "date string"), "Date"),
+    "datetime": "Date and time",
+    "time": "Time",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +55,9 @@ class FormField:
         options: The only valid texts, if the type lists them.
         marks: The ranges of `text` in which a choice differs from another, in code points.
         diff: The changes of a `Folder`, which a reviewer cannot edit.
+        reading: A date with the name of its month, which makes a swapped day and month obvious.
+        placeholder: The text of the empty input, which names its type.
+        description: The explanation that a question's schema gives.
     """
 
     name: str
@@ -58,6 +71,9 @@ class FormField:
     options: tuple[str, ...] = ()
     marks: tuple[tuple[int, int], ...] = ()
     diff: FolderDiff | None = None
+    reading: str = ""
+    placeholder: str = ""
+    description: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +166,32 @@ class _Fields:
             )
             new = self._build_agreed_field(shape.blank(), (*path, len(items)), shape, None)
             return FormField(name=name, label=label, kind="list", text="", parts=parts, blank=new)
-        if (kind := shape.of(value).kind) in ("record", "list"):
-            kind = "fixed"
+        shape = shape.of(value)
+        words = (_PLACEHOLDERS.get(shape.type), "(optional)" if shape.empty else "")
         return FormField(
-            name, label, kind, format_value(value), options=tuple(map(str, shape.options))
+            name,
+            label,
+            "fixed" if shape.kind in ("record", "list") else shape.kind,
+            format_value(value),
+            options=tuple(map(str, shape.options)),
+            reading=spell_out(value),
+            placeholder=" ".join(filter(None, words)),
         )
+
+
+def with_descriptions(field: FormField, schema: Schema) -> FormField:
+    """Return a field with the descriptions that a JSON Schema without references has for it."""
+    items = schema.get("items", {})
+    parts = (
+        with_descriptions(part, schema.get("properties", {}).get(part.label, items))
+        for part in field.parts
+    )
+    return replace(
+        field,
+        parts=tuple(parts),
+        blank=field.blank and with_descriptions(field.blank, items),
+        description=str(schema.get("description", "")) if field.name else "",
+    )
 
 
 def with_differences(field: FormField, versions: Sequence[FormField]) -> FormField:
@@ -186,6 +223,20 @@ def format_value(value: Any) -> str:
     if kind_of(value) == "fixed":
         return display_name(as_file(value))
     return str(value).lower() if isinstance(value, bool) else _printable(json_value(value))
+
+
+def spell_out(value: Any) -> str:
+    """Return a date with the name of its month, or "" for any other value."""
+    if isinstance(value, str) and re.fullmatch(r"\d{4}-\d\d-\d\d", value):
+        with contextlib.suppress(ValueError):
+            value = dt.date.fromisoformat(value)
+    if not isinstance(value, dt.date):
+        return ""
+    day = f"{value.day} {value:%B} {value.year}"
+    if not isinstance(value, dt.datetime):
+        return day
+    time = value.time().isoformat("auto" if value.second or value.microsecond else "minutes")
+    return f"{day}, {time} {value:%Z}".rstrip()
 
 
 def _printable(value: object) -> str:

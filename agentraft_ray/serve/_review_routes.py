@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
@@ -9,17 +11,27 @@ from fastapi import APIRouter, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
 from agentraft_ray._protocol.records import WaitCause
-from agentraft_ray._protocol.waits import DecisionKind
-from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._protocol.waits import DecisionKind, OpenWait
+from agentraft_ray._util.blocking import runtime_threads, user_threads
+from agentraft_ray._values.cells import STANDARD, read_cell
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage, WaitView
+from agentraft_ray.client import (
+    Decision,
+    ProposedDecision,
+    ReviewFilter,
+    ReviewItem,
+    ReviewPage,
+    WaitView,
+)
 from agentraft_ray.client._accepted import Offer
+from agentraft_ray.client._answer_fields import AnswerFields
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES, ReviewOrder
 from agentraft_ray.client._views import wait_view
+from agentraft_ray.errors import InvalidConfig, WaitEnded
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
 from agentraft_ray.serve._form import (
     Form,
@@ -27,7 +39,15 @@ from agentraft_ray.serve._form import (
     FormField,
     build_field,
     build_form,
+    with_descriptions,
     with_differences,
+)
+from agentraft_ray.serve._form_check import (
+    FieldProblem,
+    FormCheck,
+    check_answer,
+    check_output,
+    place_problems,
 )
 from agentraft_ray.serve._routes import (
     HeavySlot,
@@ -40,10 +60,17 @@ from agentraft_ray.serve._routes import (
     key_id,
 )
 from agentraft_ray.serve._schemas import Done, EffectNames, FormAnswers, RemovedNotes, problems
+from agentraft_ray.serve._services import Services
 
 __all__ = ["review_router"]
 
 _TEXT_CHARS = 65_536
+# The additions to a question that are meant for readers without a form.
+_QUESTION = re.compile(
+    r"(?P<text>.*?)(?: The function has no return type, [^(]*)?"
+    r"""(?: \(['"].* is not valid: (?P<problem>.*)\))?""",
+    re.DOTALL,
+)
 
 review_router = APIRouter(prefix="/v1/review", tags=["review"], responses=problems(404, 409, 410))
 
@@ -86,12 +113,17 @@ class ClaimChange(BaseModel, extra="forbid"):
     release: bool = False
 
 
-class WaitDecision(FormAnswers):
+class FormEntries(FormAnswers):
+    """The changes in a form, which may start from a candidate."""
+
+    candidate: str = Field("", max_length=64, description="The id of a vote's candidate.")
+
+
+class WaitDecision(FormEntries):
     """A decision. Without a value, fields or a candidate, an output is accepted as it is."""
 
     kind: DecisionKind
     value: Any = Field(None, description="The answer, or the whole accepted value.")
-    candidate: str = Field("", max_length=64, description="The id of a vote's candidate.")
     note: str = Field("", max_length=2_000)
     blame: str = Field(
         "", max_length=500, description="For reject: an earlier step that runs again with the note."
@@ -103,10 +135,22 @@ class WaitDecision(FormAnswers):
 
 @dataclass(frozen=True, kw_only=True)
 class FormItem(ReviewItem):
-    """An item with its form, which is never truncated, and the fields of each decided value."""
+    """An item with its form, which is never truncated.
+
+    Attributes:
+        question: The question, without the reason why the last answer was invalid.
+        problems: The reasons why the last answer or edit was invalid.
+        decided_fields: The value of each of `decided`.
+        proposed_fields: The value of each of `proposed`, or null if it has none.
+        has_approvers: Whether the server has a rule `approvers`. An edit then needs approval.
+    """
 
     form: Form
+    question: str
+    problems: tuple[FieldProblem, ...]
     decided_fields: tuple[FormField, ...]
+    proposed_fields: tuple[FormField | None, ...]
+    has_approvers: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +188,7 @@ async def claim_next_wait(
         after=posted.after,
         max_chars=_TEXT_CHARS,
     )
-    return ClaimedItem(await _with_form(services.client.logs, item, principal) if item else None)
+    return ClaimedItem(await _with_form(services, item, principal) if item else None)
 
 
 @review_router.get("/{run_id}/{wait_id}", response_model=FormItem)
@@ -161,7 +205,7 @@ async def get_wait(
         run_id, wait_id, max_chars=None if full else _TEXT_CHARS
     )
     check_pipeline_access(principal, item.pipeline)
-    return await _with_form(services.client.logs, item, principal)
+    return await _with_form(services, item, principal)
 
 
 @review_router.get("/{run_id}/{wait_id}/same-cause", response_model=list[WaitView])
@@ -184,6 +228,39 @@ async def claim_wait(
     reviewer = f"{principal.name} {posted.session}"
     wait = wait_view(run.state, run.wait(wait_id))
     return ClaimState(await services.client.reviews.claim(reviewer, wait, release=posted.release))
+
+
+@review_router.post("/{run_id}/{wait_id}/check", response_model=FormCheck)
+async def check_form(
+    run_id: RunPath,
+    wait_id: _WaitPath,
+    posted: FormEntries,
+    services: Serving,
+    principal: Operator,
+    _: HeavySlot,
+) -> FormCheck:
+    """Validate a form without saving it. `wait_id` may be the `digest` of a result's form.
+
+    The validators of an output's type run only if this server can load the pipeline.
+    """
+    logs = services.client.logs
+    run = await RunDecisions.read(logs, run_id)
+    check_pipeline_access(principal, run.state.plan.spec.name)
+    try:
+        wait = run.wait(wait_id)
+    except WaitEnded:  # Saving reports this, while the reviewer can keep typing.
+        return FormCheck((), {})
+    if _takes_entries(wait):
+        return await runtime_threads.run(check_answer, AnswerFields(wait.question), posted.answers)
+    if not wait.takes_value:
+        return FormCheck((), {})
+    offer = await Offer.read(logs, run.state, wait)
+    if posted.candidate:
+        offer = offer.narrow_to(posted.candidate)
+    compiled = None if run.state.task.parent else await services.pipeline_of(run_id)
+    return await user_threads.run(
+        check_output, offer, posted.answers, run.state, wait.step, compiled
+    )
 
 
 @review_router.post("/{run_id}/{wait_id}", status_code=202, response_model=Done)
@@ -226,21 +303,52 @@ async def undo_decision(
     return Done(run_id=run_id)
 
 
-async def _with_form(logs: RunLogs, item: ReviewItem, principal: Principal) -> FormItem:
+def _takes_entries(wait: OpenWait) -> bool:
+    """Return True for a question whose answer is typed, and not chosen."""
+    return wait.about == "question" and not wait.question.options
+
+
+async def _with_form(services: Services, item: ReviewItem, principal: Principal) -> FormItem:
+    logs = services.client.logs
+    run = await RunDecisions.read(logs, item.wait.run_id)
+    wait = run.wait(item.wait.id)
     allowed = tuple(step for step in item.earlier_steps if principal.may_use(step.pipeline))
     item = replace(item, earlier_steps=allowed)
-    decided = tuple(build_field(Draft(one.value, ())) for one in item.decided)
+    question = item.wait.question
+    problem = item.wait.invalid_edit.problem if item.wait.invalid_edit else ""
+    if _takes_entries(wait) and (found := _QUESTION.fullmatch(question)):
+        question, problem = found["text"], found["problem"] or ""
     return FormItem(
-        **vars(_as_json(item)), form=await _build_form(logs, item), decided_fields=decided
+        **vars(_as_json(item)),
+        form=await _build_form(logs, run, wait, item),
+        question=question,
+        problems=tuple(place_problems(problem)),
+        decided_fields=tuple(build_field(Draft(one.value, ())) for one in item.decided),
+        proposed_fields=tuple(_proposed_field(one, wait, item) for one in item.proposed),
+        has_approvers=not services.approvers.is_default,
     )
 
 
-async def _build_form(logs: RunLogs, item: ReviewItem) -> Form:
+def _proposed_field(
+    proposed: ProposedDecision, wait: OpenWait, item: ReviewItem
+) -> FormField | None:
+    value: Any = item.wait.meanings.get(proposed.value, proposed.value)
+    if wait.question.form:
+        with suppress(InvalidConfig):
+            value = read_cell(value, AnswerFields(wait.question).draft.shape, STANDARD)
+    value = next((one.output for one in item.candidates if one.id == proposed.value), value)
+    return build_field(Draft(value, ())) if proposed.value else None
+
+
+async def _build_form(logs: RunLogs, run: RunDecisions, wait: OpenWait, item: ReviewItem) -> Form:
     run_id = item.wait.run_id
-    if item.wait.about not in ("output", "failure"):
+    if _takes_entries(wait):
+        answer = AnswerFields(wait.question)
+        form = await build_form(logs, run_id, answer.draft)
+        return replace(form, value=form.value and with_descriptions(form.value, answer.schema))
+    if wait.about not in ("output", "failure"):
         return await build_form(logs, run_id, None)
-    run = await RunDecisions.read(logs, run_id)
-    offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
+    offer = await Offer.read(logs, run.state, wait)
     # Values that differ only in their class can be told apart only as whole candidates.
     if item.disputes and all(
         len({*map(equality_digest, one.values)}) == len(one.values) for one in item.disputes

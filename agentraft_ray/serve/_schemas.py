@@ -9,9 +9,10 @@ import json
 from http import HTTPStatus
 from typing import Annotated, Any
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, StrictInt
 
 from agentraft_ray._protocol.effect_questions import MAX_LISTED_EFFECTS
+from agentraft_ray._values.cells import NOTATIONS, UNDECIDED, Cell, NotationName
 from agentraft_ray._values.disputes import Choice
 from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import NodeView
@@ -219,12 +220,18 @@ class FormAnswers(_Body):
     """The changes that a reviewer has made in a form, by the names of its fields."""
 
     fields: dict[str, Any] = Field({}, description="New values. Text is read in the field's type.")
-    choices: dict[str, int] = Field({}, description="The index of a disputed field's value.")
+    choices: dict[str, StrictInt] = Field({}, description="The index of a disputed field's value.")
+    typed: dict[str, str] = Field({}, description="A person's entries, such as 1.234,50.")
+    notations: dict[str, NotationName] = Field(
+        {}, description="The notation of each entry in `typed` that has two meanings."
+    )
 
     @property
     def answers(self) -> dict[str, Any]:
         """The argument for `Draft.with_answers`."""
-        return {name: Choice(index) for name, index in self.choices.items()} | self.fields
+        notations = {name: NOTATIONS[notation] for name, notation in self.notations.items()}
+        typed = {name: Cell(it, notations.get(name, UNDECIDED)) for name, it in self.typed.items()}
+        return {name: Choice(index) for name, index in self.choices.items()} | typed | self.fields
 
 
 EffectNames = Annotated[

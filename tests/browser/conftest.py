@@ -159,6 +159,8 @@ def page(driver: Any, serve: Callable[..., Threaded]) -> Iterator[Page]:
     """
     driver.get_log("browser")
     yield (shown := Page(driver))
+    # A later server may get the same port, and would find the drafts of this test.
+    shown.js("if (location.protocol === 'http:') localStorage.clear()")
     driver.get("about:blank")
     problems = [
         entry["message"]

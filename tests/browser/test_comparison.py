@@ -11,15 +11,12 @@ pytest.importorskip("selenium")
 from agentraft_ray.client import Client
 from tests.batch.quality.test_compare_edits import Chain
 from tests.browser.conftest import Page, Threaded
+from tests.browser.test_inbox import press
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
 
 NEXT_ROW = """const row = document.querySelector('[data-row]')?.dataset.row;
 return row !== arguments[0] && row"""
 TEXTS_OF = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
-
-
-def press(page: Page, key: str) -> None:
-    page.driver.switch_to.active_element.send_keys(key)
 
 
 def test_twenty_labels_by_keyboard_find_the_better_version(
@@ -48,6 +45,7 @@ def test_twenty_labels_by_keyboard_find_the_better_version(
     page.until(NEXT_ROW, first)
     press(page, "u")
     page.until("return document.querySelector('[data-row]').dataset.row === arguments[0]", first)
+    page.wait_for_text("neither is right")
 
     labelled = [""]
     for _ in range(20):
@@ -66,6 +64,9 @@ def test_twenty_labels_by_keyboard_find_the_better_version(
     page.click(".chip[data-key=repaired]")
     page.wait_for_text(f"1 to {len(repaired)} of {len(repaired)}")
     assert {*page.js(TEXTS_OF, "#differences tbody th")} == repaired
+    links = page.js("return [...differences.querySelectorAll('td a')].map((one) => one.hash)")
+    assert [link.partition(".")[0] for link in links[:2]] == ["#/run/june", f"#/run/{name}"]
+    assert len(set(links)) == 2 * len(repaired)
 
     page.js("location.hash = '#/batch/june'")
     page.click(".chip[data-key=wrong]")

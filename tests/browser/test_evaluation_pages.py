@@ -16,7 +16,7 @@ from selenium.webdriver import ActionChains, Keys
 from agentraft_ray import Step, Vote
 from agentraft_ray.evaluation import EvaluationReport
 from tests.batch.shop import batch_of, coordinator_of, tickets
-from tests.browser.conftest import Page, Threaded
+from tests.browser.conftest import READY, Page, Threaded
 from tests.browser.receipts import read, true_receipt, write_receipts
 from tests.browser.test_form import HAS_IMAGE
 from tests.evaluation.faults.records import evaluation, trial
@@ -64,14 +64,14 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     page.wait_for_text(ATTACK)
     assert "\u202e" not in page.js("return document.body.innerText")
     page.screenshot("audit")
-    page.click("[data-label=wrong]")
+    page.click(f"{READY} [data-label=wrong]")
     page.wait_for_text("1 wrong")
     # This click is ignored.
     page.js(
         "document.querySelector('[data-label=wrong]').dispatchEvent(new MouseEvent('click', "
         "{detail: 2}))"
     )
-    page.click("[data-label=right]")
+    page.click(f"{READY} [data-label=right]")
     page.wait_for_text("50.0 % (1.3 to 98.7) of the results are wrong.")
 
     with httpx.Client(
@@ -99,6 +99,7 @@ def test_receipt_is_labelled_with_its_correct_value(
             await coordinator.batch(tmp_path / "receipts", name="october", goal="Read").aio.run()
 
     def press(*keys: str) -> None:
+        page.until("return document.querySelector(arguments[0])", READY)
         ActionChains(page.driver).send_keys(*keys).perform()
 
     threaded.run(run_batch())

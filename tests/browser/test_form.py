@@ -24,7 +24,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 from agentraft_ray import Step, StepContext, Task, Vote, wrap
 from agentraft_ray._cli.continuing import DecidedRuns
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
-from tests.browser.conftest import WAIT_S, Page, Threaded
+from tests.browser.conftest import READY, WAIT_S, Page, Threaded
 from tests.browser.receipts import Line, read, true_receipt, write_receipts
 from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
 
@@ -64,7 +64,7 @@ def test_auditor_corrects_a_total_and_clerk_completes_a_failed_row(
     page.click("[data-draw]")
     page.until(HAS_IMAGE)
     enter("total", "20.30")
-    page.click("[data-label=right]")
+    page.click(f"{READY} [data-label=right]")
     page.wait_for_text("(1 wrong)")
 
     page.js("location.hash = '#/batch/october'")
@@ -72,28 +72,19 @@ def test_auditor_corrects_a_total_and_clerk_completes_a_failed_row(
     page.until(HAS_IMAGE)
     page.wait_for_text("The lines do not add up")
     enter("shop", "Corner Shop")
-    enter("date", "10102026")
+    enter("date", "10.10.2026")
     page.driver.find_element("name", "note").send_keys("From the paper")
     page.screenshot("failed-row")
-    page.click("#save")  # The total is missing.
-    if is_importable:
-        page.wait_for_text("was not corrected")
-        [problem] = page.driver.get_log("browser")
-        assert "422" in problem["message"]
-        enter("total", "21.30")
-        page.click("#save")
-    else:
+    page.click(f"{READY} #save")
+    page.until("return document.activeElement.matches('[data-field=total][aria-invalid]')")
+    page.wait_for_text("Enter a value.")
+    page.driver.refresh()
+    page.until(HAS_IMAGE)
+    enter("total", "21,30")
+    page.click(f"{READY} #save")
+    if not is_importable:
         page.wait_for_text("run the batch october again")
         threaded.run(run())
-        page.js("location.hash = '#/review'")
-        shown(page)
-        page.wait_for_text("is invalid")
-        page.screenshot("failed-row-returned")
-        enter("total", "21.30")
-        press(page, SUBMIT)
-        page.wait_for_text("Nothing needs review")
-        threaded.run(run())
-        page.js("location.hash = '#/batch/october'")
     page.wait_for_text("2 succeeded")
     assert [(row["total"], row["status"], row["reason"]) for row in downloaded(page, tmp_path)] == [
         ("20.30", "succeeded", ""),
@@ -153,10 +144,10 @@ def test_receipts_are_cleared_by_keyboard(
     page.screenshot("receipts-table")
     page.click(".correct")
     page.until(HAS_IMAGE)
-    page.driver.switch_to.active_element.send_keys("eCorner Shop")
+    press(page, "eCorner Shop")
     page.driver.find_element("name", "note").send_keys("The shop was renamed")
     page.screenshot("receipt-correction")
-    page.click("#save")
+    page.click(f"{READY} #save")
     page.until("return document.querySelector('.rows')?.innerText.includes('Corner Shop')")
     rows = downloaded(page, tmp_path)
     assert [(row["date"], row["total"]) for row in rows] == [
@@ -299,7 +290,7 @@ def test_empty_fields_have_inputs_of_their_types(
         ("rate", "19", "select-one"),
         ("is_paid", "false", "select-one"),
         ("tip", "0.10", "decimal"),
-        ("due", "2026-10-25", "date"),
+        ("due", "25.10.2026", "text"),
         ("remark", "", "textarea"),
         ("fee.item", "Bag", "textarea"),
         ("fee.price", "1", "decimal"),

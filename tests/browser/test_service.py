@@ -26,7 +26,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples import service
 from examples.service.__main__ import write_reply
-from tests.browser.conftest import WAIT_S, Page
+from tests.browser.conftest import READY, WAIT_S, Page
 from tests.ports import free_port
 
 TICKET = {"customer": "Ada", "ticket": "My parcel arrived broken."}
@@ -223,7 +223,7 @@ def test_week_is_measured_and_improved(deployment: Deployment, driver: Any) -> N
         text = page.until(NEXT_ITEM, row)
         row = text.split()[0]
         is_wrong = "no refund" in text and "We will refund" in text
-        page.click("[data-label=wrong]" if is_wrong else "[data-label=right]")
+        page.click(f"{READY} [data-label={'wrong' if is_wrong else 'right'}]")
     page.wait_for_text("24 labels (8 wrong)")
 
     assert "8 of 24 rows differ" in deployment.run_agentraft(new, "batch experiment week-1")
@@ -237,7 +237,7 @@ def test_week_is_measured_and_improved(deployment: Deployment, driver: Any) -> N
         choices = page.js(
             "return [...document.querySelectorAll('.choice')].map(it => it.innerText)"
         )
-        page.click("[data-label=second]" if "refund" in choices[0] else "[data-label=first]")
+        page.click(f"{READY} [data-label={'second' if 'refund' in choices[0] else 'first'}]")
     page.wait_for_text("All drawn rows have a label")
     assert "better" in deployment.run_agentraft(new, "batch compare week-1 --max-loss 0")
     assert len(deployment.read_outbox()) == 24

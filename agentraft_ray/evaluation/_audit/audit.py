@@ -226,6 +226,15 @@ class Audit:
         wanted = itertools.islice((row for row in rows if row.needs_label), count)
         return [await self._reader.item(row) for row in wanted]
 
+    async def item(self, run_id: str) -> AuditItem:
+        """Return a row of the sample as it was drawn, for example to revise its label.
+
+        Args:
+            run_id: The `AuditItem.run_id` of the row.
+        """
+        _, row = await self._sampled_row(run_id)
+        return await self._reader.item(row)
+
     async def claim_next(self, by: str, session: str = "") -> AuditItem | None:
         """Return the next row to label that no other auditor holds, and hold it for five minutes.
 
@@ -293,18 +302,22 @@ class Audit:
         finally:
             await claim_item(logs, f"label {run_id}", repr(labeller), release=True)
 
-    async def _row_to_label(
-        self, run_id: str, labeller: tuple[str, str]
-    ) -> tuple[Sample, AuditRow]:
+    async def _sampled_row(self, run_id: str) -> tuple[Sample, AuditRow]:
         sample = await self._store.sample()
         rows = await self._store.rows(await self._positions([run_id]))
         row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
         if row is None or not sample.id or row.sample != sample.id:
             raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
+        return sample, row
+
+    async def _row_to_label(
+        self, run_id: str, labeller: tuple[str, str]
+    ) -> tuple[Sample, AuditRow]:
+        sample, row = await self._sampled_row(run_id)
         if row.labeller is not None and labeller not in (row.labeller, (row.labeller[0], "")):
             raise WaitEnded(
                 f"{row.labeller[0] or 'Another auditor'} has already labelled run {run_id}. Only "
-                "the author can revise a label, in the same browser tab or with Audit.label.",
+                "the author can revise a label, in the same browser or with Audit.label.",
                 run_id=run_id,
             )
         return sample, row

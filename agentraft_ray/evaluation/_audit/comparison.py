@@ -175,6 +175,15 @@ class ComparisonAudit:
                 break
         return items
 
+    async def item(self, row_id: str) -> ComparisonItem:
+        """Return a drawn row, for example to revise its label.
+
+        Args:
+            row_id: The `ComparisonItem.row_id` of the row.
+        """
+        reader, draw = await self._read()
+        return await self._item(reader, draw, await self._drawn_pair(reader, draw, row_id))
+
     async def claim_next(self, by: str, session: str = "") -> ComparisonItem | None:
         """Return the next row to label that no other auditor holds. See `Audit.claim_next`."""
         reader, draw = await self._read()

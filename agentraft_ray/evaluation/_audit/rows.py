@@ -52,6 +52,7 @@ class AuditItem:
     Attributes:
         run_id: The row's run.
         row_id: The id of the row.
+        step: The name of the audited step.
         inputs: The inputs of the row, or an empty dict if its log has expired.
         given: The goal, the inputs, the earlier outputs and the tool results, as text.
         effects: One line for each effect of the run.
@@ -62,6 +63,7 @@ class AuditItem:
 
     run_id: str
     row_id: str | None
+    step: str
     inputs: dict[str, Any]
     given: str
     effects: tuple[str, ...]
@@ -175,6 +177,7 @@ class AuditReader:
         return AuditItem(
             run_id=row.run_id,
             row_id=entry.id,
+            step=row.step,
             inputs=task_copy(entry.relocate_files(log.state.task)).inputs if log else {},
             given=given,
             effects=row.effects,

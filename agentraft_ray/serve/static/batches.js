@@ -3,8 +3,7 @@
 import { download, get, pause, post, session } from "./api.js";
 import { keepReading, table } from "./boards.js";
 import { courseCharts, courseLegend } from "./course.js";
-import { ago, ask, badge, count, duration, field, h, keepingFocus, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
-import { labelOf } from "./record-form.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, labelOf, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
 const PAGE_ROWS = 50;

@@ -1,9 +1,9 @@
 // The comparison of two batches: the choice of the other side, the verdict, and the rows that differ.
 
-import { download, get, post, session } from "./api.js";
+import { download, get, post } from "./api.js";
 import { table } from "./boards.js";
-import { ago, ask, badge, count, field, h, keepingFocus, loading, money, number, replace, toast } from "./dom.js";
-import { labelOf } from "./record-form.js";
+import { ago, ask, badge, count, field, h, keepingFocus, labelOf, loading, money, number, replace, runLink, toast } from "./dom.js";
+import { givenLabels } from "./drafts.js";
 
 const PAGE_ROWS = 50;
 const DRAW_ROWS = 80;
@@ -18,7 +18,6 @@ const CHANGES = {
 const VERDICTS = { better: ["succeeded", "The new version is better"], worse: ["failed", "The new version is worse"], undecided: ["waiting", "Undecided"] };
 
 export const comparisonPath = (old, other) => `/v1/batches/${encodeURIComponent(old)}/comparisons/${encodeURIComponent(other)}`;
-export const mayLabel = () => session.may("operate") && session.may("overrule");
 const batchLink = (name) => h("a", { href: `#/batch/${encodeURIComponent(name)}` }, name);
 
 export async function versionsPage(main, signal, name) {
@@ -88,8 +87,8 @@ class ComparisonPage {
     const { isOpen } = this;
     replace(this.head,
       h("div", { class: "row" }, h("h1", { class: `verdict is-${color}`, id: "verdict" }, title), isOptimistic && h("span", { class: "badge is-waiting" }, "optimistic"), h("span", { class: "grow" }),
-        mayLabel() && isOpen && h("button", { type: "button", id: "label", class: "main", onclick: () => this.label() }, `Label ${count(unlabelled, "more row")}`),
-        mayLabel() && !isOpen && (!drawn || verdict === "undecided") && this.view.changes.unlabelled > 0 && h("button", { type: "button", id: "draw", class: verdict === "undecided" ? "main" : null, onclick: () => this.draw() }, drawn ? "Draw again…" : "Label rows that differ…"),
+        !this.view.obstacle && isOpen && h("button", { type: "button", id: "label", class: "main", onclick: () => this.label() }, `Label ${count(unlabelled, "more row")}`),
+        !this.view.obstacle && !isOpen && (!drawn || verdict === "undecided") && this.view.changes.unlabelled > 0 && h("button", { type: "button", id: "draw", class: verdict === "undecided" ? "main" : null, onclick: () => this.draw() }, drawn ? "Draw again…" : "Label rows that differ…"),
         this.differing > 0 && h("button", { type: "button", id: "download", onclick: () => download(`${this.path}/export`, "differences.csv").catch((error) => toast(error.message, "bad")) }, "Download CSV")),
       h("div", { class: "columns evidence" }, h("div", { role: "status" }, summary.slice(1).map((line) => h("p", {}, line))),
         h("div", {}, labels > 0 && interval(change, color), table(["", "batch", "shipped", "in review", "failed", "cost per row"], [side("Old", old), side("New", next)]))));
@@ -111,6 +110,7 @@ class ComparisonPage {
     if (!values) return;
     try {
       await post(`${this.path}/draw?${new URLSearchParams({ size: Number(values.size), again })}`, {});
+      givenLabels.put(`${this.path}/draw`, null);
       this.label();
     } catch (error) {
       toast(error.message, "bad");
@@ -130,7 +130,7 @@ class ComparisonPage {
       h("div", { class: "filters" }, h("h2", {}, "Rows that differ"), h("div", { class: "chips", role: "group", "aria-label": "Change" }, chip(null, `all ${number(this.differing)}`, "pending"),
         Object.entries(CHANGES).filter(([change]) => changes[change]).map(([change, style]) => chip(change, `${number(changes[change])} ${change}`, ...style)))),
       table(["id", "change", "input", "old", "new", "right answer"], differences.map((row) => [
-        [row.id, row.step && h("div", { class: "dim" }, `at step ${row.step}`)], h("span", { class: `badge is-${CHANGES[row.change][0]}` }, row.change), fieldsOf(withoutId(row)), outputOf(row, "old"), outputOf(row, "new"), fieldsOf(differingPart(row, row.right_answer)),
+        [row.id, row.step && h("div", { class: "dim" }, `at step ${row.step}`)], h("span", { class: `badge is-${CHANGES[row.change][0]}` }, row.change), fieldsOf(withoutId(row)), sideOf(row, "old"), sideOf(row, "new"), fieldsOf(differingPart(row, row.right_answer)),
       ])),
       h("div", { class: "row end" }, differences.length > 0 && h("span", { class: "dim", id: "range" }, `${number(this.start + 1)} to ${number(this.start + differences.length)} of ${number(total)}`),
         turn("previous", "Previous", this.start - PAGE_ROWS), turn("next", "Next", this.start + PAGE_ROWS)));
@@ -171,6 +171,11 @@ function differingPart(row, value) {
 
 function fieldsOf(value, showsNames = Object.keys(value ?? {}).length > 1) {
   return Object.entries(value ?? {}).map(([name, text]) => h("div", {}, showsNames && name && h("span", { class: "dim" }, `${labelOf(name)}: `), h("bdi", {}, text)));
+}
+
+function sideOf(row, side) {
+  const runId = row[`${side}_run`];
+  return [outputOf(row, side), runId && h("a", { class: "meta", href: runLink(runId), "aria-label": `History of the ${side} version` }, "History")];
 }
 
 function outputOf(row, side) {

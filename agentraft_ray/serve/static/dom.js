@@ -77,6 +77,17 @@ export function count(value, what) {
   return `${number(value)} ${what}${value === 1 ? "" : "s"}`;
 }
 
+// The name of a field in ordinary words: "due_date" and "dueDate" become "Due date".
+export function labelOf(name) {
+  const words = name.replaceAll("_", " ").replace(/(?<=\p{Ll}{2})\p{Lu}(?=\p{Ll})/gu, (letter) => ` ${letter.toLowerCase()}`);
+  return words.replace(/^./, (first) => first.toUpperCase());
+}
+
+// The path of a field in ordinary words: "lines[2].price" becomes "Lines row 3 price".
+export function fieldName(path) {
+  return labelOf(path.replace(/\[(\d+)\]/g, (_, index) => ` row ${Number(index) + 1}`).replace(/\.|\['|'\]/g, " ").trim());
+}
+
 export function bytes(size) {
   return size < 1024 ? `${size} B` : size < 1048576 ? `${number(size / 1024, 1)} KiB` : `${number(size / 1048576, 1)} MiB`;
 }

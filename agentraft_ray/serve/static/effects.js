@@ -1,7 +1,6 @@
 // Lists of effects: those of a run, and those that a question compares with a new call.
 
-import { badge, h, number } from "./dom.js";
-import { labelOf } from "./record-form.js";
+import { badge, h, labelOf, number } from "./dom.js";
 import { valueBox } from "./values.js";
 
 function facts(values) {

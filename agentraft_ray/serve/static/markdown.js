@@ -69,6 +69,8 @@ function formatItem(line) {
 }
 
 function formatTable([head, , ...rows]) {
-  const formatRow = (line, name) => h("tr", {}, line.trim().replace(/^\||\|$/g, "").split("|").map((cell) => h(name, {}, formatInline(cell.trim()))));
+  // An escaped bar belongs to its cell.
+  const cellsOf = (line) => line.trim().replace(/^\||(?<!\\)\|$/g, "").split(/(?<!\\)\|/).map((cell) => cell.trim().replaceAll("\\|", "|"));
+  const formatRow = (line, name) => h("tr", {}, cellsOf(line).map((cell) => h(name, {}, formatInline(cell))));
   return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, formatRow(head, "th")), h("tbody", {}, rows.map((line) => formatRow(line, "td")))));
 }

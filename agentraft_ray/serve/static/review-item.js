@@ -1,26 +1,22 @@
-// One item of the review inbox, with the monitor's only form for individual decisions.
+// One item of the review inbox: its findings, its form and the buttons that decide it.
 
 import { session } from "./api.js";
-import { ask, field, h, notice, replace, runLink } from "./dom.js";
+import { ask, field, fieldName, h, notice, replace, runLink } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
 import { EarlierEffects, effectsSoFar } from "./effects.js";
-import { formOf } from "./form.js";
+import { Form } from "./form.js";
 import { outcomeQuestion, SameCause } from "./outcomes.js";
-import { RecordForm } from "./record-form.js";
+import { keyButton } from "./stage.js";
 import { remarksOf, valueBox } from "./values.js";
 
 export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "earlier effect", question: "question" };
+const PROPOSALS = { accept: "accepts", reject: "rejects", answer: "answers", release: "releases" };
 export const causeBadge = (cause) => h("span", { class: `badge is-${cause}` }, CAUSES[cause]);
 export const titleOf = (entry) => (entry.row_id === null ? entry.wait.run_id : entry.row_id.replace(/^\d+$/, "Row $&"));
 
 export function headline({ step, node, about, cause }) {
   const output = { approval: "is waiting for your approval", rejected: "has not passed verification", disagreement: "has no agreed output" }[cause];
   return `${node || step} ${{ output, running: "needs your approval to run", failure: "has failed, and needs your value", question: "asks", entity: "is blocked by an unknown effect" }[about]}`;
-}
-
-// The inbox finds the button of a pressed key by `data-press`, so a key does only what a visible button does.
-export function keyButton(key, label, onclick, attributes) {
-  return h("button", { type: "button", "data-press": key, onclick, ...attributes }, label, key && h("kbd", {}, key.replace(/^[A-Z]$/, "Shift+$&")));
 }
 
 const digit = (index) => (index < 9 ? String(index + 1) : null);
@@ -42,22 +38,31 @@ function noteList(notes, legend, isReadOnly = false) {
     notes.map((text) => h("label", {}, h("input", { type: "checkbox", value: text, checked: true, disabled: isReadOnly }), " ", text)));
 }
 
+// The messages about an invalid edit fit the form only if it has that edit, and no removed row has shifted the others.
+const isPlaced = ({ changes }) => changes?.removed.length === 0;
+
 const removedFrom = (list) => (list ? [...list.querySelectorAll("input:not(:checked)")].map(({ value }) => value) : []);
 
 export class ItemCard {
-  // `inbox` provides decide(body), listSameCause(wait) and skip().
+  // `inbox` provides decide(body, options), checkForm(wait, body), listSameCause(wait) and skip().
   constructor(item, inbox) {
     const { wait, output } = item;
     Object.assign(this, { item, wait, inbox, hasEnded: false });
-    const invalid = wait.invalid_edit && output && [...submitted.values()].findLast((one) => one.run_id === wait.run_id && one.step === wait.step && one.text === output.text);
-    const draft = drafts.get(wait.id) ?? invalid?.draft ?? {};
+    const draft = drafts.get(wait.id) ?? this.invalidDraft() ?? {};
     this.note = h("input", { type: "text", name: "note", maxlength: 2000, value: draft.note, "aria-label": "Note", placeholder: "Add a note (n)", oninput: () => this.saveDraft() });
-    const flagged = output?.marks.map((range) => [...output.text].slice(...range).join(""));
-    this.record = new RecordForm(annotated(item), { readOnly: !this.allows("accept"), saved: draft.record, flagged, onchange: () => { this.saveDraft(); if (!this.hasEnded) this.warn(""); } });
-    this.form = this.allows("answer") && !wait.options.length ? formOf(wait.form ?? { type: "string" }) : null;
-    const answer = h("div", { class: "row", oninput: () => this.saveDraft() }, this.form?.inputs);
-    this.fields = [...answer.querySelectorAll("input, select")];
-    draft.answer?.forEach((value, index) => { this.fields[index].value = value; });
+    this.takesAnswer = wait.about === "question" && !wait.options.length;
+    this.form = new Form(annotated(item), {
+      check: this.allows(this.takesAnswer ? "answer" : "accept") && ((body) => inbox.checkForm(wait, body)),
+      saved: draft.changes,
+      problems: isPlaced(draft) || wait.about === "failure" ? item.problems : [],
+      flagged: output?.marks.map((range) => [...output.text].slice(...range).join("")),
+      title: this.takesAnswer ? "Your answer" : "Result",
+      onchange: () => {
+        this.saveDraft();
+        if (!this.hasEnded) this.warn("");
+      },
+    });
+    this.proposals = h("div", { class: "finding is-approval proposals" });
     this.listed = wait.effects.length ? new EarlierEffects(wait, this.allows("answer")) : null;
     this.sameCause = wait.culprit && this.allows("answer") ? new SameCause(inbox.listSameCause(wait)) : null;
     this.notes = noteList(item.notes, "If you reject this result, the next attempt receives the checked notes too", !this.allows("reject"));
@@ -66,10 +71,27 @@ export class ItemCard {
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
-      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.sameCause?.element, this.earlier(), this.record.element,
-      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), answer, this.notes,
+      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.sameCause?.element, this.earlier(), this.proposals, this.form.element,
+      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), this.notes,
       h("footer", {}, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
+    this.drawProposals(item);
     this.drawControls();
+  }
+
+  // The text that stays the same when the item returns after an invalid entry.
+  get subject() {
+    return this.wait.about === "question" ? this.item.question : this.item.output?.text;
+  }
+
+  isSubjectOf({ run_id, step, subject }) {
+    return run_id === this.wait.run_id && step === this.wait.step && subject === this.subject;
+  }
+
+  // Return the entries with which this item was sent before, if they were invalid. The server restores those of a failed step.
+  invalidDraft() {
+    const { wait, item } = this;
+    if (!item.problems.length || wait.about === "failure") return null;
+    return submitted.entries().find(([, one]) => this.isSubjectOf(one))?.[1].draft;
   }
 
   allows(kind) {
@@ -77,9 +99,12 @@ export class ItemCard {
   }
 
   finding() {
-    const { cause, verdict, question, invalid_edit: invalid } = this.wait;
+    const { cause, verdict, invalid_edit: invalid } = this.wait;
+    const { question, problems } = this.item;
+    const problem = ({ field: name, message }) => h("p", { class: "question" }, name && `${fieldName(name)}: `, message);
     return [
-      invalid && h("div", { class: "finding is-rejected" }, h("strong", {}, `The edit by ${invalid.by || "a reviewer"} is invalid`), h("p", { class: "question" }, invalid.problem)),
+      problems.length > 0 && h("div", { class: "finding is-rejected" },
+        h("strong", {}, invalid ? `The edit by ${invalid.by || "a reviewer"} is invalid` : "The last answer is invalid"), problems.map(problem)),
       h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
         this.wait.culprit ? outcomeQuestion(question) : question && h("p", { class: "question" }, this.listed ? question.split("\n")[0] : question), remarksOf(verdict)),
     ];
@@ -90,7 +115,20 @@ export class ItemCard {
     const { decided, decided_fields: fields, finding } = this.item;
     if (!decided.length) return ["approval", "question"].includes(this.wait.cause) && !this.wait.invalid_edit && finding && h("p", { class: "finding is-approval" }, finding);
     return h("div", { class: "finding is-approval" }, h("strong", {}, finding), decided.map((one, at) => h("details", { open: !at || one === this.accepted },
-      h("summary", {}, `${one.kind === "accept" ? "Accepted" : "Rejected"} by ${one.by || "a reviewer"}${one.note && `: ${one.note}`}`), this.record.draw(fields[at], true))));
+      h("summary", {}, `${one.kind === "accept" ? "Accepted" : "Rejected"} by ${one.by || "a reviewer"}${one.note && `: ${one.note}`}`), this.form.show(fields[at]))));
+  }
+
+  // The decisions that wait for further reviewers.
+  drawProposals({ proposed, proposed_fields: fields }) {
+    this.proposed = proposed;
+    const line = ({ by, kind, note }, at) => h("li", {},
+      h("strong", {}, by === session.me.name ? `${by} (you)` : by),
+      `${PROPOSALS[kind]}${fields[at] ? ":" : ""}`,
+      fields[at] && this.form.show(fields[at]),
+      note && h("span", { class: "dim" }, ` ${note}`));
+    const differ = proposed.some(({ supporters }) => supporters < proposed.length);
+    const reason = differ ? "These decisions differ, so this item waits until enough reviewers agree." : "This item waits for more reviewers with the same decision.";
+    replace(this.proposals, proposed.length > 0 && [h("ul", {}, proposed.map(line)), h("p", {}, `${reason} Only the latest decision of each reviewer counts.`)]);
   }
 
   // The latest accepted value that nobody has rejected since.
@@ -106,16 +144,26 @@ export class ItemCard {
       isExplained && h("div", { class: "answers" }, answers),
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
-      this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject", { remove_notes: removedFrom(this.notes) }), { class: "danger reject" }),
+      this.allows("reject") && keyButton("d", "Reject", () => this.decideWithoutForm("Reject", "reject", { remove_notes: removedFrom(this.notes) }), { class: "danger reject" }),
       !isExplained && answers,
-      this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
+      this.allows("answer") && this.takesAnswer && [keyButton("e", "Type", () => this.form.edit()), keyButton("Ctrl+Enter", "Answer", () => this.saveForm("answer"), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
-      this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decide("accept", { candidate: this.accepted.id })),
-      this.allows("accept") && keyButton("a", "Accept", () => this.accept(), { class: "main accept" }));
+      this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decideWithoutForm("Keep the accepted value", "accept", { candidate: this.accepted.id })),
+      this.allows("accept") && keyButton("a", "Accept", () => this.accept(), { class: "main accept saves" }));
   }
 
   decide(kind, body) {
-    this.inbox.decide({ kind, ...body, note: this.note.value }, kind === "answer" ? this.sameCause?.selected : []);
+    this.inbox.decide({ kind, ...body, note: this.note.value }, { others: kind === "answer" ? this.sameCause?.selected : [] });
+  }
+
+  saveForm(kind) {
+    const { form } = this;
+    const hasEntries = this.takesAnswer || form.isChanged || form.disputes.open.length > 0;
+    this.inbox.decide({ kind, ...form.body(), note: this.note.value }, { hasEntries });
+  }
+
+  async decideWithoutForm(action, kind, body) {
+    if (await this.form.mayIgnoreText(action)) this.decide(kind, body);
   }
 
   answer(value) {
@@ -125,9 +173,8 @@ export class ItemCard {
   }
 
   async accept() {
-    if (!this.record.check()) return this.warn(this.record.open.length ? "Choose or type a value for each disputed field." : "");
-    if (this.wait.about === "failure" && !this.record.isChanged) return this.warn("Enter the value first.");
-    if (this.wait.cause === "rejected" && !this.record.isChanged) {
+    if (this.wait.about === "failure" && !this.form.isChanged) return this.warn("Enter the value first.");
+    if (this.wait.cause === "rejected" && !this.form.isChanged && !this.form.disputes.open.length) {
       if (!session.may("overrule")) return this.warn("You may correct or reject this result. Accepting it unchanged needs the scope overrule.");
       const values = await ask("Accept despite the finding?", [h("p", { class: "finding is-rejected" }, this.item.finding),
         field("Why is the result right?", h("input", { type: "text", name: "note", required: true, maxlength: 2000, value: this.note.value }))], { yes: "Accept" });
@@ -135,7 +182,7 @@ export class ItemCard {
       this.note.value = values.note;
       this.saveDraft();
     }
-    this.decide("accept", this.record.answers());
+    this.saveForm("accept");
   }
 
   async sendBack() {
@@ -146,6 +193,7 @@ export class ItemCard {
       h("div", {}, h("strong", {}, name), h("pre", {}, output.text, output.is_truncated && "…"))), notes.get(name)];
     const values = await ask("Send back to an earlier step", [
       h("p", {}, "The step is done again with your note, and so are the steps after it. This item is neither approved nor refused. If one of these steps has already acted, you are asked first."),
+      this.form.changes.hasText && h("p", { class: "notice" }, "What you have typed into the form is not saved."),
       h("fieldset", { class: "earlier-steps" }, h("legend", {}, "Which result is wrong?"), steps.map(choice)),
       field("What is wrong with it?", h("input", { type: "text", name: "note", required: true, maxlength: 2000, value: this.note.value, autofocus: steps.length === 1 }))], { yes: "Send back" });
     if (!values) return;
@@ -158,13 +206,9 @@ export class ItemCard {
     if (await ask("Release the entity?", h("p", {}, "Waiting runs will act on it. First check whether the unknown effect has happened."), { yes: "Release", danger: true })) this.decide("release");
   }
 
-  leaveField() {
-    this.element.focus({ preventScroll: true });
-  }
-
   saveDraft() {
-    const draft = { title: titleOf(this.item), run_id: this.wait.run_id, note: this.note.value, record: this.record.state, answer: this.fields.map((one) => one.value) };
-    drafts.put(this.wait.id, (this.record.isChanged || draft.note || draft.answer.some(Boolean)) && draft);
+    const draft = { title: titleOf(this.item), run_id: this.wait.run_id, note: this.note.value, changes: this.form.changes.state };
+    drafts.put(this.wait.id, (this.form.isChanged || draft.note) && draft);
   }
 
   warn(text) {

@@ -1,13 +1,14 @@
 // The review inbox: the queue, claims and keys. Only the reviewer's own action replaces the item on the screen.
 
 import { get, pathOf, pause, post, session } from "./api.js";
-import { ask, count, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { ask, count, fieldName, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
-import { FORM_KEYS, labelOf } from "./record-form.js";
-import { causeBadge, CAUSES, ItemCard, keyButton, titleOf } from "./review-item.js";
+import { FORM_KEYS } from "./form.js";
+import { causeBadge, CAUSES, ItemCard, titleOf } from "./review-item.js";
+import { keyButton, Stage } from "./stage.js";
 
 const POLL_MS = 4000;
-const SETTLE_MS = 300; // A new item accepts input after it has been visible for this long without any.
+const UNDO_POLL_MS = 30;
 const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
 const CHECKS_PER_POLL = 3;
 const QUEUE_ITEMS = 20;
@@ -23,14 +24,19 @@ export const TAB = sessionStorage.getItem("agentraft-tab") ?? crypto.getRandomVa
 sessionStorage.removeItem("agentraft-tab");
 window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab", TAB));
 
-const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
+export const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
-const fieldName = (path) => labelOf(path.replace(/\[(\d+)\]/g, (_, index) => ` row ${Number(index) + 1}`).replace(/\.|\['|'\]/g, " ").trim());
 // The rows of a batch share their goal, so their input tells them apart.
 const subjectOf = ({ batch, text, goal }) => (batch ? text || goal : goal || text);
 const summaryOf = ({ wait, text, disputed, finding, ...entry }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.node || wait.step}: ${finding || wait.question || subjectOf({ ...entry, text })}`;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
+
+function outcomeOf({ kind, blame }, { missing }, needsApproval) {
+  if (missing) return `your decision is noted. It needs ${count(missing, "more reviewer")} with the same decision.`;
+  if (needsApproval) return "your edit is saved. It returns to this inbox for approval.";
+  return blame ? `sent back to ${blame}.` : `${DONE[kind]}.`;
+}
 
 // Claims and decisions are sent in order, so that a late renewal or release cannot undo a later request.
 let lastRequest = Promise.resolve();
@@ -73,16 +79,14 @@ class Inbox {
     this.nextStep = h("p", { class: "notice", hidden: true });
     this.reminders = h("div", { class: "reminders" });
     this.queue = h("aside", { class: "card queue", "aria-label": "Queue" });
-    this.stage = h("div", { class: "stage" });
+    this.stage = new Stage(this, { aliases: ARROWS, reserved: ["n", "r"] });
     const search = (name) => h("input", { type: "search", id: name === "batch" ? "search" : null, placeholder: name, "aria-label": `Name of a ${name}`, value: filter[name], onchange: (event) => this.select({ [name]: event.target.value.trim() }) });
     const isByScore = filter.order === "score";
     const order = h("button", { type: "button", id: "by-score", class: "chip", "aria-pressed": String(isByScore), onclick: () => this.select({ order: isByScore ? "" : "score" }) }, "most suspect first");
     replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, order, search("batch"), search("pipeline")),
       h("div", { class: "row last-decision" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
-      this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage, this.queue));
+      this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage.element, this.queue));
     document.title = "Review · AgentRaft";
-    this.stage.addEventListener("click", (event) => { if (event.target.closest("footer button") && !this.accepts(event)) event.stopPropagation(); }, { capture: true });
-    document.addEventListener("keydown", (event) => this.press(event), { capture: true, signal });
     for (const name of ["keydown", "pointermove", "pointerdown"]) window.addEventListener(name, () => { this.usedAt = performance.now(); }, { capture: true, signal });
     window.addEventListener("pagehide", () => this.release(), { signal });
     signal.addEventListener("abort", () => this.release());
@@ -92,75 +96,15 @@ class Inbox {
     location.hash = reviewLink({ ...this.filter, ...change });
   }
 
-  // --- input ---
-
-  press(event) {
-    if (!event.repeat) this.heldKey = null;
-    else if (event.key === this.heldKey) event.preventDefault(); // Do not type it into the field that it opened.
-    if (event.altKey || event.isComposing || document.querySelector("dialog")) return;
-    const key = event.ctrlKey || event.metaKey ? `Ctrl+${event.key}` : ARROWS[event.key] ?? event.key;
-    if (key === "Escape") return this.card?.leaveField();
-    // An early `e` is never dropped, because the digits that follow it would choose candidates.
-    if (key === "e" && this.isWorking && !event.target.closest("input, textarea, select")) {
-      this.earlyEdit = event;
-      return;
-    }
-    const action = this.card?.record.actionOf(event);
-    if (action) {
-      event.preventDefault();
-      this.heldKey = event.key;
-      return (key === "e" || this.accepts(event)) && action();
-    }
-    if (key !== "Ctrl+Enter" && event.target.closest("input, textarea, select")) return;
-    const button = [...this.main.querySelectorAll("[data-press]")].find((one) => one.dataset.press === key || (key === "Ctrl+Enter" && one.matches(".accept")));
-    if (!this.isReady) this.accepts(event);
-    if (!button && key !== "n" && key !== "r") return;
-    event.preventDefault();
-    event.stopPropagation();
-    this.heldKey = event.key;
-    if (key === "n") this.card?.note.focus();
-    else if (key === "u" || this.accepts(event)) button?.click();
-  }
-
-  get isReady() {
-    return this.stage.ariaBusy === "false";
-  }
-
-  // Early input restarts the delay, so a key that is held or hammered decides only one item.
-  accepts(event) {
-    if (!this.isReady && !this.isWorking) this.settle();
-    return this.isReady && !event.repeat && event.detail < 2 && event.timeStamp >= this.readyAt;
-  }
-
-  async settle() {
-    const turn = this.settling = Symbol();
-    await new Promise(requestAnimationFrame); // A hidden tab draws no frames.
-    await pause(SETTLE_MS);
-    if (turn !== this.settling || this.isWorking) return;
-    this.readyAt = performance.now();
-    this.stage.ariaBusy = "false";
-  }
-
-  // Run one action of the reviewer. If it fails, the item and its fields stay as they are.
   async work(action) {
-    if (this.isWorking || this.signal.aborted) return;
-    const focused = document.activeElement;
-    this.isWorking = this.stage.inert = true;
-    this.stage.ariaBusy = "true";
-    try {
-      await action();
-    } catch (error) {
-      if (this.card) this.card.warn(error.message);
-      else replace(this.stage, h("div", { class: "card empty" }, h("p", { role: "alert" }, error.message), keyButton("s", "Continue", () => this.work(() => this.advance()))));
-    }
-    this.isWorking = this.stage.inert = false;
-    if (this.signal.aborted) return this.release();
-    if (!document.activeElement.matches("input[type=search]")) (this.stage.contains(focused) ? focused : this.card?.element)?.focus({ preventScroll: true });
-    const edit = this.earlyEdit && this.card?.record.actionOf(this.earlyEdit);
-    this.earlyEdit = null;
-    if (edit) edit();
-    this.settle();
-    this.refresh();
+    if (this.stage.isWorking) return;
+    await this.stage.work(action, ({ message }) => {
+      if (this.card) return this.card.warn(message);
+      const retry = keyButton("s", "Continue", () => this.work(() => this.advance()));
+      replace(this.stage.element, h("div", { class: "card empty" }, h("p", { role: "alert" }, message), retry));
+    });
+    if (this.signal.aborted) this.release();
+    else this.refresh();
   }
 
   // --- items and claims ---
@@ -199,7 +143,7 @@ class Inbox {
     this.isHeld = Boolean(item) && session.may("operate");
     if (this.signal.aborted) return;
     if (!this.fromRun) history.replaceState(null, "", reviewLink(this.filter));
-    replace(this.stage, this.card?.element ?? h("div", { class: "card empty", id: "cleared" }));
+    replace(this.stage.element, this.card?.element ?? h("div", { class: "card empty", id: "cleared" }));
     if (item) this.main.scrollTo(0, 0);
   }
 
@@ -239,12 +183,19 @@ class Inbox {
     return get(`${waitPath(wait)}/same-cause`);
   }
 
-  // The `others` receive the same decision. It cannot be undone then.
-  decide(body, others = []) {
+  checkForm(wait, body) {
+    return post(`${waitPath(wait)}/check`, body);
+  }
+
+  // The `others` receive the same decision. It cannot be undone then. With `hasEntries`, the form is validated first.
+  async decide(body, { others = [], hasEntries = false } = {}) {
     const { card } = this;
     const { wait } = card;
-    const [title, { kind }] = [titleOf(card.item), body];
-    this.work(async () => {
+    // While this decision is saved, `u` would undo the one before it.
+    const undo = this.status.querySelector("#undo");
+    undo?.setAttribute("disabled", "");
+    await this.work(async () => {
+      const check = hasEntries ? await card.form.validate() : null;
       let done;
       try {
         // The item comes last, so that it stays on the screen if a request fails.
@@ -256,19 +207,24 @@ class Inbox {
         if (!isGone(error)) throw error;
         return card.end(error.message);
       }
+      const title = titleOf(card.item);
       const draft = drafts.get(wait.id);
       drafts.put(wait.id, null);
-      for (const [id, one] of submitted) if (one.returned === wait.id) submitted.put(id, null);
-      if (kind === "accept" && card.record.isChanged) submitted.put(wait.id, { title, draft, text: card.item.output?.text, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
-      const result = `${title}: ${body.blame ? `sent back to ${body.blame}` : DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
+      for (const [id, one] of submitted.entries()) if (one.returned === wait.id || card.isSubjectOf(one)) submitted.put(id, null);
+      if (hasEntries) submitted.put(wait.id, { title, draft, subject: card.subject, run_id: wait.run_id, step: wait.step, about: wait.about, checkedAt: 0 });
+      const result = `${title}: ${outcomeOf(body, done, check?.is_edit && card.item.has_approvers)}`;
       this.decided += 1;
-      replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result), done.undo_s > 0 && this.undoButton(card, draft, done.undo_s));
+      replace(this.status,
+        h("span", {}, `${number(this.decided)} decided. `),
+        h("a", { href: runLink(wait.run_id) }, result),
+        done.undo_s > 0 && this.undoButton(card, draft, done.undo_s));
       notice(this.nextStep, done.next_step);
       if (this.fromRun) toast(`${result} ${done.next_step}`);
       card.hasEnded = !done.missing;
       this.setAside();
       await this.advance();
     });
+    undo?.removeAttribute("disabled");
   }
 
   undoButton({ item, wait }, draft, seconds) {
@@ -282,10 +238,10 @@ class Inbox {
     };
     const button = keyButton("u", "Undo", async () => {
       button.disabled = true;
-      while (this.isWorking) await pause(SETTLE_MS / 10); // The next item may still be loading.
+      while (this.stage.isWorking) await pause(UNDO_POLL_MS); // The next item may still be loading.
       await this.work(undo);
       button.disabled = false;
-    }, { id: "undo" });
+    }, { id: "undo", class: "is-urgent" });
     setTimeout(() => button.remove(), 1000 * seconds);
     return button;
   }
@@ -294,9 +250,9 @@ class Inbox {
 
   async poll() {
     await this.refresh();
-    if (this.isWorking || this.signal.aborted || performance.now() - this.usedAt > IDLE_MS) return;
+    if (this.stage.isWorking || this.signal.aborted || performance.now() - this.usedAt > IDLE_MS) return;
     if (this.card) return this.renew();
-    const cleared = this.stage.querySelector("#cleared");
+    const cleared = this.stage.element.querySelector("#cleared");
     const item = cleared && this.total && await this.fetchNext().catch((error) => notice(this.problem, error.message));
     if (item && cleared.isConnected) await this.work(() => this.show(item));
   }
@@ -315,6 +271,7 @@ class Inbox {
         const after = this.skipped.at(-SKIPPED_SHOWN);
         const page = cause || order || after ? await list({ ...this.filter, after, limit: QUEUE_ITEMS }) : selected;
         keepingFocus(this.main, () => this.drawQueue(page, selected.counts));
+        await this.updateProposals(page.entries);
         await this.checkSubmitted();
         notice(this.problem, "");
       } catch (error) {
@@ -325,14 +282,25 @@ class Inbox {
     this.isRefreshing = false;
   }
 
+  // Another reviewer may have decided the open item in the meantime.
+  async updateProposals(entries) {
+    const { card } = this;
+    const entry = entries.find(({ wait }) => wait.id === card?.wait.id);
+    if (!entry || card.hasEnded || this.stage.isWorking || JSON.stringify(entry.proposed) === JSON.stringify(card.proposed)) return;
+    card.drawProposals(await get(waitPath(card.wait)));
+  }
+
   // A run verifies a changed value later, and another reviewer may receive the item if it returns.
   async checkSubmitted() {
-    for (const [id, one] of [...submitted].sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
+    for (const [id, one] of submitted.entries().sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
       const run = await get(pathOf(one.run_id)).catch((error) => { if (!isGone(error)) throw error; });
-      const wait = run?.waits.find(({ step, about }) => step === one.step && ["output", "failure"].includes(about));
+      const isAnswer = one.about === "question";
+      // A step repeats a question whose answer was invalid, and appends the reason.
+      const isSame = ({ about, question }) => (isAnswer ? question.startsWith(one.subject) : ["output", "failure"].includes(about));
+      const wait = run?.waits.find((other) => other.step === one.step && isSame(other));
       const isOpen = wait || (["running", "waiting"].includes(run?.status) && run.steps_shown.find(({ name }) => name === one.step)?.status !== "committed");
-      const returned = wait && wait.id !== id ? wait.id : null;
-      const why = wait?.invalid_edit ? "is invalid" : wait?.cause === "approval" ? "needs approval" : "has not passed verification";
+      const returned = wait && wait.id !== id && (!isAnswer || wait.question.includes(" is not valid: ")) ? wait.id : null;
+      const why = isAnswer || wait?.invalid_edit ? "is invalid" : wait?.cause === "approval" ? "needs approval" : "has not passed verification";
       if (submitted.has(id)) submitted.put(id, isOpen && (!one.returned || one.returned === returned) && { ...one, returned, why, checkedAt: Date.now() });
     }
   }
@@ -345,10 +313,11 @@ class Inbox {
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
         h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait.cause),
+        entry.proposed.length > 0 && h("span", { class: "proposed" }, `Decided by ${entry.proposed.map(({ by }) => (by === session.me.name ? "you" : by)).join(", ")}`),
         this.filter.order === "score" && entry.score !== null && h("span", { class: "dim" }, `score ${entry.score.toFixed(2)}`),
         h("span", { class: "dim" }, summaryOf(entry).slice(0, 100)))),
       next && h("p", { class: "dim meta" }, "More items follow."));
-    const cleared = this.stage.querySelector("#cleared");
+    const cleared = this.stage.element.querySelector("#cleared");
     if (!cleared) return;
     replace(cleared, h("h2", {}, this.total ? "No further items for you" : Object.values(this.filter).some(Boolean) ? "No items match these filters" : "Nothing needs review"),
       h("p", {}, this.total ? "The remaining items were skipped, or are with other reviewers." : "New items appear here automatically."),
@@ -358,12 +327,12 @@ class Inbox {
   drawReminders() {
     const button = (key, label, onclick) => h("button", { type: "button", class: "plain", "data-key": `${label} ${key}`, onclick }, label);
     const open = ({ run_id }, id) => button(id, "Open", () => this.work(() => this.open({ run_id, id })));
-    const read = async (id, { title, record, answer, note }) => {
-      if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [...record.typed.map(([name, text]) => (name ? `${name}: ${text}` : text)), ...answer, note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
+    const read = async (id, { title, changes, note }) => {
+      if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [...changes.typed.map(([name, text]) => (name ? `${fieldName(name)}: ${text}` : text)), note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
       this.drawReminders();
     };
     replace(this.reminders,
-      [...submitted.values()].filter((one) => one.returned).map((one) => h("p", { class: "notice row returned" }, `Your edit for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
-      [...drafts].filter(([id]) => id !== this.card?.wait.id).map(([id, one]) => h("p", { class: "notice row draft" }, `You have an unsent draft for ${one.title}.`, button(id, "Show the text", () => read(id, one)), open(one, id))));
+      submitted.entries().filter(([, one]) => one.returned).map(([, one]) => h("p", { class: "notice row returned" }, `Your ${one.about === "question" ? "answer" : "edit"} for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
+      drafts.entries().filter(([id]) => id !== this.card?.wait.id).map(([id, one]) => h("p", { class: "notice row draft" }, `You have an unsent draft for ${one.title}.`, button(id, "Show the text", () => read(id, one)), open(one, id))));
   }
 }
