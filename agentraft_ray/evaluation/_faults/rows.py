@@ -201,11 +201,6 @@ class TaskResult(msgspec.Struct, omit_defaults=True):
     planned_trials: int = 0
     planned_calls: int = 0
 
-    def read_in(self, notation: Notation) -> Case:
-        """Return the case with the notation of its column, if its answer is text."""
-        is_text = self.answer is not None and isinstance(decode_output(self.answer), str)
-        return msgspec.structs.replace(self, notation=notation) if is_text else self
-
     @classmethod
     def unusable(cls, task_id: str, reason: str, status: str = "error") -> TaskResult:
         return cls(CleanRun(task_id=task_id, status=status, skipped=reason))
@@ -233,6 +228,11 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     others: list[dict[str, bytes]] = []
     runs: list[str] = []
     notation: Notation = UNDECIDED
+
+    def read_in(self, notation: Notation) -> Case:
+        """Return the case with the notation of its column, if its answer is text."""
+        is_text = self.answer is not None and isinstance(decode_output(self.answer), str)
+        return msgspec.structs.replace(self, notation=notation) if is_text else self
 
     @classmethod
     def unusable(cls, task_id: str, reason: str, status: str = "error") -> Case:
