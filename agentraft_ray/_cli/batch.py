@@ -80,6 +80,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._planning.plan import RISKS, BatchPlan, Risk
+from agentraft_ray.batch._results import describe_cost
 from agentraft_ray.batch._rows.outcomes import GONE
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import BatchTable
@@ -1017,9 +1018,10 @@ def _print_status(
     if printer.as_json:
         printer.document(status.to_dict() | {"causes": causes, "report": report.to_dict()})
         return
-    printer.line(f"Batch {status.name} is {status.state}: {_describe_counts(status)}")
+    state = "stalled" if status.state == "running" and status.reason else status.state
+    printer.line(f"Batch {status.name} is {state}: {_describe_counts(status)}")
     printer.line(
-        progress_text(status) if status.state == "running" else f"Cost: {cost_text(status.cost)}"
+        progress_text(status) if status.state == "running" else f"Cost: {describe_cost(status)}"
     )
     if status.reason:
         printer.line(status.reason)

@@ -18,7 +18,7 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["RequestCosts"]
+__all__ = ["RequestCosts", "lacks_usage"]
 
 
 class RequestCosts:
@@ -57,7 +57,7 @@ class RequestCosts:
             )
             return Cost(0, None), ModelUsage("", "", 0, 0)
         usage = None if response is None else response.usage
-        if usage is None or not usage.input_tokens + usage.output_tokens:
+        if usage is None or lacks_usage(response):
             if response is not None and _is_refused(response):
                 return None
             estimate = self._estimate(self._output_tokens(response))
@@ -83,6 +83,12 @@ class RequestCosts:
             return ModelUsage("", "", estimate_tokens(self._body), output_tokens)
         has_tokens = request.wire is not None or "embed" in request.operation.lower()
         return ModelUsage("", "", estimate_tokens(self._body) if has_tokens else 0, 0)
+
+
+def lacks_usage(response: ModelResponse | None) -> bool:
+    """Return True if a response is lost or reports no tokens, so that they must be estimated."""
+    usage = None if response is None else response.usage
+    return usage is None or not usage.input_tokens + usage.output_tokens
 
 
 def _is_refused(response: ModelResponse) -> bool:

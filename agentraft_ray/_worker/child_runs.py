@@ -341,7 +341,7 @@ class ChildRuns:
         on_load: Callable[[LoadNotice], None],
     ) -> RunResult:
         def on_notice(_: str, notice: Notice) -> None:
-            if notice == "overload" or notice == "slow":  # noqa: PLR1714 - narrows the type
+            if notice != "effect" and notice != "changed":  # noqa: PLR1714 - narrows the type
                 on_load(notice)
 
         run_id = child.run_id

@@ -18,7 +18,7 @@ from agentraft_ray._util.display import (
 )
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.terminal import ProgressLine, stderr_is_terminal
-from agentraft_ray.batch._results import BatchRow, BatchStatus
+from agentraft_ray.batch._results import BOTTLENECK_TEXTS, BatchRow, BatchStatus, describe_cost
 
 __all__ = ["batch_html", "counting", "default_progress", "leftovers", "progress_text"]
 
@@ -37,14 +37,14 @@ def progress_text(status: BatchStatus) -> str:
     parts += [
         f"{number:,} {name}" for name in ("failed", "waiting") if (number := getattr(status, name))
     ]
-    parts.append(cost_text(status.cost))
+    parts.append(describe_cost(status))
     if status.jobs:
         oldest = duration_text(status.jobs[0].age_s)
         parts.append(f"open jobs: {len(status.jobs):,} (since {oldest})")
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
         if status.bottleneck is not None:
-            parts.append(f"bottleneck: {status.bottleneck}")
+            parts.append(f"limited by {BOTTLENECK_TEXTS[status.bottleneck]}")
     return ", ".join(parts)
 
 

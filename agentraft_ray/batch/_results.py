@@ -25,6 +25,7 @@ from agentraft_ray.taxonomy import CostView
 from agentraft_ray.trace import Action
 
 __all__ = [
+    "BOTTLENECK_TEXTS",
     "ROW_OUTCOMES",
     "ROW_STATUSES",
     "BatchRow",
@@ -35,12 +36,28 @@ __all__ = [
     "ProviderJob",
     "RowOutcome",
     "RowStatus",
+    "describe_cost",
     "error_cause",
     "list_jobs",
     "shorten",
 ]
 
 BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
+
+BOTTLENECK_TEXTS: dict[Bottleneck, str] = {
+    "ramp_up": "a gradual start",
+    "overload": "an overloaded service",
+    "latency": "the speed of replies",
+    "max_concurrency": "the limit on parallel rows",
+    "effects": "the limit for rows with effects",
+    "input": "the reading of the input",
+    "canary": "the trial of the first rows",
+    "budget": "the budget",
+    "resources": "a lack of machines",
+    "provider_jobs": "the provider's jobs",
+    "outage": "an unavailable service",
+}
+"""The words that follow "limited by". `serve/static/batches.js` has the same ones."""
 
 _MAX_TEXT_CHARS = 2_000
 
@@ -213,7 +230,7 @@ class BatchStatus:
         succeeded: The number of rows that have succeeded.
         failed: The number of rows that have failed, including invalid rows.
         cancelled: The number of rows that were cancelled.
-        outcomes: The number of rows with each `RowOutcome`, among the rows that have been read.
+        outcomes: The number of rows with each `RowOutcome`.
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         blocked_rows: The number of rows with such a call.
         input_changed: The number of rows whose content has changed since they ran.
@@ -224,9 +241,12 @@ class BatchStatus:
         erased: The number of cancelled rows that were erased.
         outdated: The number of rows with `BatchRow.outdated`.
         cost: The cost so far. A row in progress is counted when it ends or waits.
+        is_cost_estimated: Whether `cost` includes estimates for model calls whose response was
+            lost or had no usage. The provider may bill another amount.
         budget_tokens: The budget in tokens, or None.
         budget_usd: The budget in US dollars, or None.
-        rows_per_s: The rate at which rows have ended since the batch was last started.
+        rows_per_s: The rate at which rows have ended since the batch was last started, or 0 while
+            they wait for a node or a service.
         eta_s: The estimated seconds until a running batch ends, or None.
         concurrency: The current limit on the rows in progress in one process, or None unless the
             batch is running.
@@ -234,7 +254,8 @@ class BatchStatus:
             limit is still growing. "overload": calls were refused or timed out. "latency": more
             rows gained too little throughput. "input": rows are not read and started fast enough.
             "resources": no node has room for a step or model, which `reason` names.
-            "provider_jobs": the rows wait for `jobs`.
+            "provider_jobs": the rows wait for `jobs`. "outage": the rows wait for a service or a
+            breaker, which `reason` names.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
         updated_at: When it last changed or was running, in seconds since the epoch.
@@ -269,6 +290,7 @@ class BatchStatus:
     erased: int = 0
     outdated: int
     cost: CostView
+    is_cost_estimated: bool = False
     budget_tokens: int | None
     budget_usd: float | None
     rows_per_s: float
@@ -299,8 +321,13 @@ class BatchStatus:
                 *(("job", str(job)) for job in self.jobs),
                 ("rows ended", ended),
                 *counts,
-                ("cost", cost_text(self.cost)),
-                ("bottleneck", self.bottleneck),
+                ("cost", describe_cost(self)),
+                ("limited by", self.bottleneck and BOTTLENECK_TEXTS[self.bottleneck]),
                 ("time left", None if self.eta_s is None else f"about {self.eta_s:,.0f} s"),
             ]
         )
+
+
+def describe_cost(status: BatchStatus) -> str:
+    """Return the cost of a batch, with a note if it is not exact."""
+    return cost_text(status.cost) + (" (partly estimated)" if status.is_cost_estimated else "")

@@ -64,6 +64,8 @@ def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     pause_kind = head.pause[0] if head.pause is not None and state == "paused" else None
     pace = head.pace if state == "running" else None
     concurrency, bottleneck, shortage = pace or (None, None, "")
+    if shortage:  # The average since the start would suggest that rows are still ending.
+        rate = 0.0
     if state == "running" and head.jobs and not counts["running"]:
         bottleneck = "provider_jobs"
     return BatchStatus(
@@ -95,6 +97,7 @@ def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         outdated=head.outdated,
         erased=head.erased,
         cost=head.cost.cost().view(),
+        is_cost_estimated=head.has_estimates,
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,
         rows_per_s=rate,

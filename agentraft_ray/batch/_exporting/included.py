@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint._log.run_log import FoldedLog, RunLogs
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
 
-__all__ = ["Included", "read_row_tasks"]
+__all__ = ["Included", "is_unstarted", "read_row_tasks"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -49,6 +49,7 @@ class Included:
         self._layout = layout
         self._inputs = inputs
         self._steps = steps
+        self.no_steps = [None] * len(steps)
         self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
         self._has_read = False
         self._expired = 0
@@ -66,7 +67,7 @@ class Included:
         started = [entry for entry in entries if entry.has_run and needs_logs]
         tasks = await read_row_tasks(self._client.logs, table, started)
         self._has_read |= bool(tasks)
-        self._unstarted += sum(map(self._lacks_inputs, filter(_is_unstarted, entries)))
+        self._unstarted += sum(map(self._lacks_inputs, filter(is_unstarted, entries)))
         for entry in started:
             # Without either number, the run is being created.
             if entry.position not in tasks and (entry.log_index or entry.generation):
@@ -162,7 +163,8 @@ class Included:
                 )
 
 
-def _is_unstarted(entry: Entry) -> bool:
+def is_unstarted(entry: Entry) -> bool:
+    """Return True if the store has none of a row's cells, because it has no run yet."""
     return not (entry.has_run or entry.is_invalid or entry.is_erased)
 
 

@@ -21,14 +21,15 @@ from agentraft_ray.batch._exporting.given_rows import (
     match_table_rows,
     with_columns,
 )
-from agentraft_ray.batch._exporting.included import Included
+from agentraft_ray.batch._exporting.included import Included, is_unstarted
 from agentraft_ray.batch._exporting.result_table import ResultTable, TableRow
 from agentraft_ray.batch._exporting.row_reading import read_rows
+from agentraft_ray.batch._exporting.unstarted_rows import read_unstarted, unavailable_row
 from agentraft_ray.batch._reading.input import BatchInput, InputRow, read_with_original_keys
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.batch._rows.outcomes import refresh_rows
 from agentraft_ray.batch._rows.selection import Selection
-from agentraft_ray.checkpoint._batches.table import BatchTable
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, Head
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -55,10 +56,11 @@ class TableView(NamedTuple):
     explode: str | None = None
     bookkeeping: bool = False
     infers_types: bool = False
+    lists_unavailable: bool = False  # Whether an unread row appears even without its cells.
 
 
 async def read_results(context: BatchContext, selection: Selection, view: TableView) -> ResultTable:
-    """Return the results beside the inputs that the store holds."""
+    """Return the results beside their inputs, which the store holds once a row has started."""
     table = selection.table
     head = await table.head()
     layout = await Layout.read(table)
@@ -76,26 +78,69 @@ async def read_results(context: BatchContext, selection: Selection, view: TableV
         infers_types=view.infers_types,
     )
 
+    async def add(entries: Sequence[Entry]) -> None:
+        parts = await read_rows(context, table, entries), await included.read(table, entries)
+        rows = [
+            TableRow(entry.place, row, cells, steps, entry.label)
+            for entry, row, (cells, steps) in zip(entries, *parts, strict=True)
+        ]
+        await runtime_threads.run(results.add, rows)
+
     gone = 0
+    unstarted = set[int]()
     is_whole = all(value is None for value in selection.filters.values())
     with context.show_progress("Reading the results", head.size if is_whole else None) as advance:
         await refresh_rows(context.client, table)
         async for chunk in selection.chunks():
-            entries = [entry for entry in chunk if not entry.is_gone]
-            parts = await read_rows(context, table, entries), await included.read(table, entries)
-            rows = [
-                TableRow(entry.place, row, cells, steps, entry.label)
-                for entry, row, (cells, steps) in zip(entries, *parts, strict=True)
-            ]
-            await runtime_threads.run(results.add, rows)
-            gone += len(chunk) - len(entries)
+            # A row that a driver adds meanwhile counts as unread.
+            entries = [it for it in chunk if not it.is_gone and it.position < head.size]
+            unstarted.update(entry.position for entry in entries if is_unstarted(entry))
+            await add([entry for entry in entries if entry.position not in unstarted])
+            gone += sum(entry.is_gone for entry in chunk)
             advance(len(chunk))
+    unread = await _add_from_input(context, selection, head, unstarted, results, included)
+    positions = sorted(unstarted)
+    for start in range(0, len(positions), CHUNK_ROWS):
+        await add(await table.entries(positions[start : start + CHUNK_ROWS]))
+    if (missing := head.unread_rows - unread) > 0 and is_whole:
+        if view.lists_unavailable:
+            entries = [unavailable_row(head.size + unread + at, head) for at in range(missing)]
+            await add(entries)
+        else:
+            message = "Batch %s: %s left out, because the input is not available here."
+            _log.warning(
+                message, context.name, format_count(missing, "unread row is", "unread rows are")
+            )
     if gone:
         message = "Batch %s: %s left out, because the latest input lacks such rows."
         _log.warning(message, context.name, format_count(gone, "row is", "rows are"))
     included.finish()
     results.warn_about_names()
     return results
+
+
+async def _add_from_input(
+    context: BatchContext,
+    selection: Selection,
+    head: Head,
+    unstarted: set[int],
+    results: ResultTable,
+    included: Included,
+) -> int:
+    """Add the rows that only the input has, remove them from `unstarted`, and count the unread."""
+    unread = 0
+    async for chunk in read_unstarted(context, selection.table, head, unstarted):
+        rows = []
+        for entry, task, is_unread in chunk:
+            unread += is_unread
+            if not is_unread:
+                unstarted.discard(entry.position)
+            if await selection.matches(entry):
+                [row] = await read_rows(context, selection.table, [entry])
+                cells = included.cells(entry, task or entry.rejected_task)
+                rows.append(TableRow(entry.place, row, cells, included.no_steps, entry.label))
+        await runtime_threads.run(results.add, rows)
+    return unread
 
 
 async def join_results(context: BatchContext, selection: Selection, view: TableView) -> Any:

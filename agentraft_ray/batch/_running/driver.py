@@ -24,6 +24,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.garbage import collecting_rarely
+from agentraft_ray._util.load import OutageNotice
 from agentraft_ray.batch._jobs.stage import JobStage
 from agentraft_ray.batch._planning.planner import check_ids
 from agentraft_ray.batch._quality.answers import InvalidAnswer
@@ -54,6 +55,7 @@ from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.stage_watch import check_stages_at_end
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
+from agentraft_ray.batch._running.outages import OutageWatch
 from agentraft_ray.batch._running.slots import RowSlots
 from agentraft_ray.checkpoint._batches.statuses import Bottleneck
 from agentraft_ray.checkpoint._batches.table import (
@@ -91,7 +93,6 @@ _TICK_S = 0.5
 # only the coordinators of a cluster have other writes pending.
 _PROBE_S = 30.0
 _SHORTAGE_S = 2.0
-_MAX_INSPECTED_ROWS = 8  # A stalled driver reads the logs of this many rows to name an outage.
 _ADMISSION_POLL_S = 0.1
 # A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3
@@ -158,6 +159,8 @@ class BatchDriver:
         self._on_head = on_head
         self._shortage = ""
         self._outage = ""
+        self._outages = OutageWatch(coordinator.client)
+        self._has_estimates = False
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._version = version
         self._generations = Generations(coordinator, table, version, self._budget)
@@ -292,7 +295,12 @@ class BatchDriver:
             await self._table.flush()
 
     def _on_notice(self, run_id: str, notice: Notice) -> None:
-        if notice == "overload" and run_id in self._executing:
+        if isinstance(notice, OutageNotice):
+            if run_id in self._executing:
+                self._outages.note(run_id, notice)
+        elif notice == "estimated":
+            self._has_estimates |= run_id in self._executing
+        elif notice == "overload" and run_id in self._executing:
             self._concurrency.refuse(self._executing[run_id].entry.position)
         elif notice == "slow" and run_id in self._executing:
             self._concurrency.note_slow_call()
@@ -661,9 +669,11 @@ class BatchDriver:
                 ):
                     await _cancel(running)
                     is_blocked = wait.resume_at is None and not waits_only_for_humans(wait.waits)
-                    await self._record(
-                        work, status="waiting", is_blocked=is_blocked, **wait_cause(wait.waits)
+                    cause = wait_cause(wait.waits)
+                    cause["reason"] = (
+                        f"{self._outages.explain(wait.waits[0])} {cause['reason']}".lstrip()
                     )
+                    await self._record(work, status="waiting", is_blocked=is_blocked, **cause)
                     return
                 if wait is not None and wait is not seen:
                     seen = wait
@@ -713,6 +723,8 @@ class BatchDriver:
             work.entry.position,
             partial(record_outcome_and_check_limits, work.entry, outcome, **overrides),
         )
+        if self._has_estimates and not self._head.has_estimates:
+            self._head = await self._table.change_head(_note_estimates)
         if work.entry.answers is not None:
             stages = work.entry.answers.stages.items()
             self._watched_stages.update((name, use.watch) for name, use in stages if use.watch)
@@ -779,13 +791,16 @@ class BatchDriver:
         """While no row ends, record the resource or service for which the rows are waiting."""
         while True:
             ended = self._head.ended
+            failed = self._head.counts["failed"]
             await asyncio.sleep(_SHORTAGE_S)
             is_stalled = self._head.ended == ended
             shortage = self._table.sealer.shortage
             if is_stalled and not shortage:
                 shortage = await self._coordinator.connection.shortage()
             is_overloaded = is_stalled and self._concurrency.bottleneck == "overload"
-            outage = await self._describe_outage() if is_overloaded else ""
+            # Rows that fail are no sign that the service has recovered.
+            has_no_result = self._head.ended - ended <= max(0, self._head.counts["failed"] - failed)
+            outage = await self._describe_outage() if has_no_result else ""
             has_changed = (shortage, outage) != (self._shortage, self._outage)
             self._shortage = shortage
             self._outage = outage
@@ -796,34 +811,20 @@ class BatchDriver:
     def _pace(self) -> tuple[int, Bottleneck, str]:
         rule = self._concurrency
         bottleneck = "resources" if self._shortage else rule.bottleneck
+        if self._outage and bottleneck not in ("resources", "overload"):
+            bottleneck = "outage"
         return (rule.limit, bottleneck, self._shortage or self._outage)
 
     def _note_pace(self, head: Head) -> None:
         head.pace = self._pace()
 
     async def _describe_outage(self) -> str:
-        """Describe a run that waits for a service, or return "" if there is none.
-
-        The error is omitted, because it may quote the row.
-        """
         refused = [
             run_id
             for run_id, work in self._executing.items()
             if self._concurrency.was_refused(work.entry.position)
         ]
-        pending = refused[:_MAX_INSPECTED_ROWS]
-        while pending:
-            state = await self._read_state(pending.pop())
-            if state is None:
-                continue
-            for wait in state.parked or ():
-                if wait.kind in ("outage", "verifier"):
-                    return (
-                        f"Rows are waiting for an unavailable service in step {wait.step!r}. To "
-                        f"see the error: agentraft show {state.run_id}"
-                    )
-            pending += state.children
-        return ""
+        return await self._outages.describe(self._executing, refused)
 
     async def _find_parked_rows(self) -> tuple[list[_Work], bool]:
         """Return the rows marked as running whose runs are in fact waiting.
@@ -899,6 +900,10 @@ async def _register(
 def _is_input_of(row: InputRow, entry: Entry) -> bool:
     source = (entry.redo and entry.correction) or entry
     return row.task is not None and row.content == source.content
+
+
+def _note_estimates(head: Head) -> None:
+    head.has_estimates = True
 
 
 def _touch(head: Head) -> None:

@@ -15,6 +15,7 @@ Bottleneck = Literal[
     "budget",
     "resources",
     "provider_jobs",
+    "outage",
 ]
 """The reason why a batch does not run more rows at once. See `BatchStatus.bottleneck`."""
 

@@ -8,12 +8,12 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Literal
 
-from agentraft_ray._util.load import LoadNotice
+from agentraft_ray._util.load import OutageNotice
 
 __all__ = ["Notice", "Notices"]
 
-Notice = Literal[LoadNotice, "effect", "changed"]
-"""A call has shown load, an effect started, or a released run has changed."""
+Notice = Literal["overload", "slow", "estimated", "effect", "changed"] | OutageNotice
+"""A call has sent a `LoadNotice`, an effect started, or a released run has changed."""
 
 
 _Listener = Callable[[str, Notice], None]

@@ -1,7 +1,7 @@
 // The list of batches, and the page of one batch. The server sorts and pages the rows, so the size of a batch does not matter here.
 
 import { download, get, pause, post, session } from "./api.js";
-import { keepReading, table } from "./boards.js";
+import { isStalled, keepReading, table } from "./boards.js";
 import { courseCharts, courseLegend } from "./course.js";
 import { ago, ask, badge, count, duration, field, h, keepingFocus, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { labelOf } from "./record-form.js";
@@ -29,6 +29,21 @@ const OUTCOMES = {
   cancelled_after_effect: ["failed", "An effect happened or may have, and was not undone."],
   unfinished: ["pending", "The row is pending, running or waiting for a service."],
 };
+// What a running batch is limited by, in the words of `agentraft batch status`.
+const BOTTLENECKS = {
+  ramp_up: "a gradual start",
+  overload: "an overloaded service",
+  latency: "the speed of replies",
+  max_concurrency: "the limit on parallel rows",
+  effects: "the limit for rows with effects",
+  input: "the reading of the input",
+  canary: "the trial of the first rows",
+  budget: "the budget",
+  resources: "a lack of machines",
+  provider_jobs: "the provider's jobs",
+  outage: "an unavailable service",
+};
+const UNSUCCESSFUL = ["failed", "cancelled", "waiting"];
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
@@ -42,8 +57,8 @@ export async function batchesPage(main, signal) {
   await keepReading("/v1/batches", signal, (batches) => keepingFocus(board, () => replace(board, batches.length ? table(
     ["batch", "pipeline", "state", "progress", "rows", "failed", "waiting", "cost", "updated"],
     batches.map((one) => [
-      h("a", { href: `#/batch/${one.name}`, "data-key": one.name }, one.name), one.pipeline, badge(one.state), meter(one), doneOf(one),
-      number(one.failed), number(one.waiting), costOf(one.cost), `${ago(one.updated_at)} ago`,
+      h("a", { href: `#/batch/${one.name}`, "data-key": one.name }, one.name), one.pipeline, stateBadge(one), meter(one), doneOf(one),
+      number(one.failed), number(one.waiting), costOf(one.cost) + estimateNote(one), `${ago(one.updated_at)} ago`,
     ])) : h("p", { class: "empty" }, "No batches yet. Start one with ", h("code", {}, "agentraft batch run"), "."))));
 }
 
@@ -65,9 +80,10 @@ class BatchPage {
     this.selectsAll = false; // every row that matches the filter, on all pages
     this.expanded = new Set();
     this.isActing = false;
+    this.isOffline = false;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
     this.chart = h("section", { class: "card", id: "verification", "aria-label": "Verification" });
-    this.course = h("section", { class: "card", id: "course", "aria-label": "Course" }, loading());
+    this.course = h("section", { class: "card", id: "course", "aria-label": "Results over time" }, loading());
     this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes" }, loading());
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
@@ -91,9 +107,11 @@ class BatchPage {
       const isDue = startedAt >= dueAt && !this.isActing;
       try {
         this.batch = { ...await get(`${this.path}?refresh=${isDue}`, this.signal), ...(!isDue && { decided: this.batch.decided }) };
+        this.isOffline = false;
         this.drawHead();
+        this.drawCauses();
         if (this.batch.updated_at !== this.chartedAt) await this.readCourse();
-        if (isDue && this.batch.updated_at !== shownAt) await this.readCauses();
+        if (isDue && this.batch.updated_at !== shownAt || !this.areCausesCurrent) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
           shownAt = this.batch.updated_at;
           await this.readRows({ isQuiet: true });
@@ -102,7 +120,9 @@ class BatchPage {
       } catch (error) {
         if (this.signal.aborted) return;
         if (error.status === 401 || error.status === 404) throw error;
-        toast(error.message, "bad");
+        if (!this.isOffline) toast(error.message, "bad");
+        this.isOffline = true;
+        this.drawHead();
       }
       await pause(POLL_MS, this.signal);
     }
@@ -112,7 +132,7 @@ class BatchPage {
     const { updated_at: at, cost } = this.batch;
     const { periods } = await get(`${this.path}/course`, this.signal);
     this.chartedAt = at;
-    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Course"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
+    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Results over time"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
   }
 
   async changePause(action) {
@@ -124,6 +144,12 @@ class BatchPage {
     } catch (error) {
       toast(error.message, "bad");
     }
+  }
+
+  // Whether the panel of causes has as many rows as the counts above it.
+  get areCausesCurrent() {
+    const listed = this.groups.causes.reduce((sum, { rows }) => sum + rows, this.groups.other_rows);
+    return listed === UNSUCCESSFUL.reduce((sum, status) => sum + this.batch[status], 0);
   }
 
   async readCauses() {
@@ -184,12 +210,12 @@ class BatchPage {
     const { batch } = this;
     const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
     const facts = [
-      ["Rows ended", doneOf(batch)], ["Bottleneck", batch.bottleneck !== null && batch.bottleneck], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
-      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost)], ["Tokens", number(batch.cost.tokens)],
+      ["Rows ended", doneOf(batch)], ["Limited by", BOTTLENECKS[batch.bottleneck]], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
+      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost) + estimateNote(batch)], ["Tokens", number(batch.cost.tokens) + estimateNote(batch)],
       ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Stale rows", batch.stale && number(batch.stale)], ["Pipeline", batch.pipeline],
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
-    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
+    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), stateBadge(batch),
       !EXPERIMENT.test(batch.name) && [
         batch.waiting > batch.decided && batch.outcomes.waiting_for_review > 0 && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
         batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
@@ -202,7 +228,8 @@ class BatchPage {
         h("button", { type: "button", id, onclick: () => download(`${this.path}/export?format=${format}`, `${batch.name}.${format}`).catch((error) => toast(error.message, "bad")) }, label))), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
-      batch.state === "running" && batch.reason !== "" && h("p", { class: "notice", role: "status" }, batch.reason),
+      this.isOffline && h("p", { class: "notice warning", id: "offline", role: "status" }, "This page is not current, because the server does not respond. It keeps trying."),
+      isStalled(batch) && h("p", { class: "notice warning", id: "stall", role: "status" }, batch.reason),
       batch.jobs.map((job) => h("p", { class: "notice job", role: "status" }, `Job ${job.id ?? "without an id"} of ${job.model} is ${job.state}: ${count(job.rows, "row")}, submitted ${duration(job.age_s)} ago.`)),
       batch.collection !== "" && h("p", { class: "notice", id: "collection" }, batch.collection),
       batch.warnings.map((warning) => h("p", { class: "notice warning", role: "status" }, warning)),
@@ -244,11 +271,13 @@ class BatchPage {
       return h("li", {}, h("button", {
         type: "button", class: "cause", "data-key": `${status} ${cause}`, "aria-pressed": String(isShown),
         onclick: () => this.show(isShown ? { status: null, cause: null } : { status, cause }),
-      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)));
+      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)),
+      isShown && h("p", { class: "notice" }, example));
     };
     const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
     keepingFocus(this.causes, () => replace(this.causes, h("h2", {}, "Why rows have not succeeded"), h("ul", { class: "causes" }, causes.map(item)),
-      !causes.length && h("p", { class: "empty" }, "No row has failed or waits."),
+      isStalled(this.batch) && h("p", { class: "notice" }, this.batch.reason),
+      !causes.length && !isStalled(this.batch) && (this.areCausesCurrent ? h("p", { class: "empty" }, "No row has failed or waits.") : loading()),
       others > 0 && h("p", { class: "dim" }, `${count(others, "row")} with other causes`)));
     this.causes.querySelector("ul").scrollTop = scrolled;
   }
@@ -422,6 +451,14 @@ function spaced(name) {
 
 function doneOf(batch) {
   return `${number(batch.done)} of ${batch.total === null ? "an unknown number" : number(batch.total)}`;
+}
+
+function stateBadge(batch) {
+  return isStalled(batch) ? h("span", { class: "badge is-waiting" }, "stalled") : badge(batch.state);
+}
+
+function estimateNote(batch) {
+  return batch.is_cost_estimated ? " (partly estimated)" : "";
 }
 
 function costOf(cost) {

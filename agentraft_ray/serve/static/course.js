@@ -1,4 +1,4 @@
-// The course of a batch: three charts that share one axis, the rows in the order in which they have ended.
+// The results of a batch over time: three charts that share one axis, the rows in the order in which they have ended.
 
 import { clock, count, h, number, s } from "./dom.js";
 

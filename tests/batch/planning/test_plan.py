@@ -256,7 +256,8 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
         batch = batch_of(coordinator, [{"id": text} for text in texts])
         status = await batch.run(output=path)
         await batch.export(path, inputs=["id"], steps=["look_up"], bookkeeping=True)
-        assert column("id") == column("row_id") == [f"'{text}" for text in texts[:4]] + texts[4:]
+        assert column("row_id") == [f"'{text}" for text in texts[:4]] + texts[4:]
+        assert column("id") == [f"'{text}" for text in texts[:5]] + texts[5:]
         names = ("steps_look_up", "accepted", "pipeline_version")
         assert [column(name)[0] for name in names] == ["5", "at once", status.pipeline_version]
         await batch.export(path, escape_formulas=False)

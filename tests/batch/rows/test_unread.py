@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -78,3 +79,28 @@ async def test_cancel_of_pending_rows_stops_an_endless_input() -> None:
         bank.opened.set()
         assert (await running).state == "paused"
         assert bank.started == ["0", "1"]
+
+
+@pytest.mark.parametrize("id_column", ["id", None])
+async def test_export_has_the_cells_of_unread_rows(
+    tmp_path: Path, id_column: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    lines = [f"{n},text {n}" for n in range(ROWS)]
+    (path := tmp_path / "in.csv").write_text("\n".join(["id,text", *lines]))
+    bank = Bank()
+    async with coordinator_of(Step("pay", bank.pay)) as shop:
+        batch = batch_of(shop, path, max_concurrency=2, id_column=id_column)
+        running = await bank.start(batch)
+        await batch.pause()
+        bank.opened.set()
+        await running
+        elsewhere = AsyncBatch(shop.client, "tickets")
+        assert await elsewhere.export(tmp_path / "out.csv") == ROWS
+        assert (tmp_path / "out.csv").read_text().splitlines()[3:] == [
+            f"{line},,pending," for line in lines[2:]
+        ]
+        assert await elsewhere.export(tmp_path / "out.csv", status="succeeded") == 2
+        path.write_text("\n".join(["id,text", *(f"x{n},private" for n in range(ROWS))]))
+        assert await elsewhere.export(tmp_path / "out.csv") < ROWS
+        assert "private" not in (tmp_path / "out.csv").read_text()
+        assert "unread rows are left out" in caplog.text

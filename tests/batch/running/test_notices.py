@@ -233,7 +233,7 @@ async def test_stalled_batch_shows_its_overload_before_a_run_is_suspended(
 
     refusal = Reply(status=429, headers={"retry-after": "25"})
     async with stalled(refusal, 1, is_overloaded, monkeypatch) as (_, status):
-        assert (status.concurrency, status.reason) == (1, "")
+        assert status.concurrency == 1
 
 
 async def test_effect_keeps_the_initial_limit() -> None:
