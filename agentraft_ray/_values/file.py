@@ -15,12 +15,12 @@ from typing import IO, Any, NamedTuple, final
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.object_stores import open_object, remote_url
+from agentraft_ray._util.text_files import decode_chunks
 from agentraft_ray._values.mail import Html, MailFile, is_mail, unpack_mail
 from agentraft_ray._values.media_types import (
     MAIL,
     TEXT,
     UNKNOWN,
-    detect_encoding,
     detect_media_type,
     has_pages,
 )
@@ -208,7 +208,7 @@ def read_parts(file: File) -> list[str | MailFile]:
     try:
         if is_mail(io.BytesIO(data)):
             return [_html_to_text(it) if isinstance(it, Html) else it for it in unpack_mail(data)]
-        return [data.decode(detect_encoding(data))]
+        return ["".join(decode_chunks([data]))]
     except MissingExtra:
         raise
     except UnicodeError as error:

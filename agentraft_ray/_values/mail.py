@@ -13,7 +13,8 @@ from email.headerregistry import HeaderRegistry
 from email.message import EmailMessage
 from typing import IO, Any, NamedTuple, cast
 
-from agentraft_ray._values.media_types import TEXT, UNKNOWN, detect_encoding, detect_media_type
+from agentraft_ray._util.text_files import decode_chunks
+from agentraft_ray._values.media_types import TEXT, UNKNOWN, detect_media_type
 
 _MAX_HEADER_BYTES = 256 * 1024
 _BOM = b"\xef\xbb\xbf"
@@ -27,18 +28,6 @@ _META_CHARSET = re.compile(rb"""(?i)<meta\s[^<>]{0,200}charset\s*=\s*["']?(?!utf
 _UNENCODED = {
     "base64": re.compile(r"\A.*:"),
     "quoted-printable": re.compile(r"(?i)\b(?:charset|boundary)=(?!3D|\s)"),
-}
-# These labels stand for larger character sets (WHATWG Encoding Standard).
-_CHARSETS = {
-    "us-ascii": "cp1252",
-    "iso-8859-1": "cp1252",
-    "iso-8859-8-i": "iso-8859-8",
-    "iso-8859-9": "cp1254",
-    "windows-874": "cp874",
-    "gb2312": "gb18030",
-    "shift_jis": "cp932",
-    "euc-kr": "cp949",
-    "ks_c_5601-1987": "cp949",
 }
 
 
@@ -138,12 +127,12 @@ def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
 
 
 def _decode_text(data: bytes, charset: str, name: str, *, is_html: bool) -> str:
-    detected = [detect_encoding(data)] if charset == "us-ascii" else []
+    detected = ["utf-8"] if charset == "us-ascii" else []
     if detected and is_html and (meta := _META_CHARSET.search(data)):
         label = meta[1].decode().lower()
         # ISO 2022 has seven bits, so it would also pass as UTF-8.
-        detected.insert(0 if label.startswith("iso-2022") else 1, _CHARSETS.get(label, label))
-    for encoding in (*detected, _CHARSETS.get(charset, charset)):
+        detected.insert(0 if label.startswith("iso-2022") else 1, label)
+    for encoding in (*detected, charset):
         with contextlib.suppress(UnicodeError, LookupError):
-            return data.decode(encoding)
+            return "".join(decode_chunks([data], encoding))
     raise ValueError(f"{name} cannot be decoded as {charset}")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 import zipfile
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import IO
+
+from agentraft_ray._util.text_files import decode_chunks
 
 PDF = "application/pdf"
 TEXT = "text/plain"
@@ -72,11 +73,6 @@ def type_by_signature(data: bytes) -> str:
     return next((kind for kind, it in _SIGNATURES.items() if re.match(it[1], data, re.DOTALL)), "")
 
 
-def detect_encoding(data: bytes) -> str:
-    """Return the encoding of a text file."""
-    return "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-
-
 def detect_media_type(stream: IO[bytes], name: str) -> str:
     """Return the media type of a seekable stream."""
     stream.seek(0)
@@ -89,8 +85,9 @@ def detect_media_type(stream: IO[bytes], name: str) -> str:
     if named := type_by_name(name):
         return named if has_pages(named) else UNKNOWN
     try:
-        decoder = codecs.getincrementaldecoder(detect_encoding(head))()
-        text = decoder.decode(head, final=len(head) < _HEAD_BYTES)
+        # The head of a longer file may end within a character, so its rest is not decoded.
+        parts = decode_chunks([head])
+        text = "".join(parts) if len(head) < _HEAD_BYTES else next(parts, "")
     except UnicodeError:
         return UNKNOWN
     return UNKNOWN if _CONTROL.search(text) else TEXT
