@@ -15,8 +15,8 @@ from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.tables.base import Columns, is_blank
-from agentraft_ray._util.tables.delimited import csv_line, escape_cell
-from agentraft_ray._util.tables.files import file_at, read_table
+from agentraft_ray._util.tables.delimited import csv_line, escape_cell, unescape_cell
+from agentraft_ray._util.tables.files import file_at, read_table, table_format
 from agentraft_ray._values.cells import STANDARD, Cell, Notation, column_notation, is_retyped
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
@@ -36,6 +36,14 @@ _COLUMNS = (
 ).split()
 _REQUIRED = ("id", "decision", "value")
 _OPTIONAL = ("output", "note")
+_MONTH = r"(?i:jan|feb|m[aä]r|apr|ma[iy]|ju[nl]|aug|sep|o[ck]t|nov|de[cz])[a-z]{0,6}\.?"
+# A spreadsheet would turn such text into a number or date from which the text cannot be told: 50%,
+# $5, (5), 1/2, 1-2 or March 4. An apostrophe keeps it text.
+_LOSES_ITS_FORM = re.compile(
+    r"(?=.*\d)(?=.*[%$€£¥(])[\d\s.,%$€£¥()-]+|\d{1,4}[-/]\d{1,4}|\d+ \d+/\d+"
+    rf"|{_MONTH}[ -]\d{{1,4}}|\d{{1,2}}\.?[ -]{_MONTH}"
+)
+_MAX_RETYPED_CHARS = 40
 _MAX_CELL_UNITS = 32_000  # An Excel cell holds 32,767 UTF-16 code units.
 _MAX_PROBLEMS = 20
 
@@ -103,6 +111,7 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
                 cells = _cells(await client.reviews.item(entry.wait.run_id, entry.wait.id))
             except WaitEnded:
                 continue
+            cells["output"] = _keep_as_text(cells["output"])
             file.write(csv_line(_truncate_to_cell(cells.get(name, "")) for name in _COLUMNS))
             count += 1
     return count
@@ -146,6 +155,11 @@ def _cells(item: ReviewItem) -> dict[str, str]:
     return cells | {
         "choices": ", ".join(one for one in wait.decisions if is_complete or one == "reject")
     }
+
+
+def _keep_as_text(output: str) -> str:
+    is_at_risk = len(output) <= _MAX_RETYPED_CHARS and _LOSES_ITS_FORM.fullmatch(output)
+    return f"'{output}" if is_at_risk and escape_cell(output) == output else output
 
 
 def _truncate_to_cell(text: str) -> str:
@@ -233,7 +247,11 @@ async def _validate_decision(
 
 def _decided_rows(path: Path) -> list[tuple[int, dict[str, Any]]]:
     records = read_table(file_at(path), Columns((*_REQUIRED, *_OPTIONAL)))
-    return [*hold_rows(records, path, _REQUIRED, _OPTIONAL, keeps=_is_decided)]
+    rows = [*hold_rows(records, path, _REQUIRED, _OPTIONAL, keeps=_is_decided)]
+    if table_format(path.name) == "workbook":  # It was saved from the CSV file, with its escapes.
+        for _, row in rows:
+            row |= {name: unescape_cell(it) for name, it in row.items() if isinstance(it, str)}
+    return rows
 
 
 def _is_decided(row: dict[str, Any]) -> bool:
@@ -254,5 +272,7 @@ def _is_unchanged(saved: str, exported: str) -> bool:
 
 def _without_stale_escape(text: str, exported: str) -> str:
     """Remove an escape that an edit of the `exported` text has kept, but no longer needs."""
-    was_escaped = escape_cell(exported).startswith("'") and not exported.startswith("'")
+    was_escaped = escape_cell(_keep_as_text(exported)).startswith("'") and not exported.startswith(
+        "'"
+    )
     return text.removeprefix("'") if was_escaped else text

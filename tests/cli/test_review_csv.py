@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
+import xlsxwriter
 from pydantic import Field
 
 from agentraft_ray import Pipeline, Step, Task, wrap
@@ -17,7 +18,7 @@ from agentraft_ray.verifier import CallableVerifier
 
 
 class Sheet:
-    def __init__(self, folder: Path, step: Step | str) -> None:
+    def __init__(self, folder: Path, step: Any) -> None:
         steps = [
             step if isinstance(step, Step) else Step("reply", lambda _: step, needs_approval=True)
         ]
@@ -101,3 +102,52 @@ async def test_invalid_edit_returns_with_its_text(tmp_path: Path) -> None:
 async def test_row_says_that_approval_starts_the_step(tmp_path: Path) -> None:
     row = await Sheet(tmp_path, Step("pay", count, approve_before=True)).row()
     assert row["step"] == "pay before it runs"
+
+
+@pytest.mark.parametrize(
+    ("output", "english", "german"),
+    [
+        (True, "TRUE", "WAHR"),
+        (100.0, "100", "100.0"),
+        ("01234", "1234", "1234"),
+        (1.234, "1.234", "1234"),
+        (1234567890123456789, "1.23456789012346E+018", "1,23456789012346E+018"),
+        (1e-7, "1.00E-07", "0,0000001"),
+        ("10:30", "10:30:00 AM", "10:30:00"),
+        ("1.000,5", "1.000,5", "1000,5"),
+        ("4.3.2026", "4.3.2026", "04.03.26"),
+    ],
+)
+async def test_output_that_libreoffice_has_retyped_is_no_edit(
+    tmp_path: Path, output: Any, english: str, german: str
+) -> None:
+    for delimiter, cell in ((",", english), (";", german)):
+        sheet = Sheet(tmp_path, output)
+        with pytest.raises(InvalidConfig, match="'output' cell"):
+            await sheet.decide("accept", delimiter, output="77")
+        assert await sheet.decide("accept", delimiter, output=cell) == output
+
+
+@pytest.mark.parametrize("output", ["50%", "$5", "5 €", "(5)", "1/2", "March 4"])
+async def test_text_that_a_spreadsheet_would_garble_stays_text(tmp_path: Path, output: str) -> None:
+    sheet = Sheet(tmp_path, output)
+    assert (await sheet.row())["output"] == f"'{output}"
+    assert await sheet.decide("accept") == output
+
+
+async def test_sheet_may_be_saved_as_a_workbook(tmp_path: Path) -> None:
+    sheet = Sheet(tmp_path, "a\n- b")
+    row = await sheet.row() | {"decision": "accept", "value": "a\n'- c"}
+    with xlsxwriter.Workbook(path := tmp_path / "items.xlsx") as book:
+        cells = book.add_worksheet()
+        cells.write_row(0, 0, [*row])
+        cells.write_row(1, 0, [*row.values()])
+    await import_decisions(sheet.coordinator.client, path, "ann")
+    assert (await sheet.coordinator.resume("r")).output == "a\n- c"
+
+
+async def test_ambiguous_value_is_rejected(tmp_path: Path) -> None:
+    sheet = Sheet(tmp_path, 1.5)
+    with pytest.raises(InvalidConfig, match="two meanings"):
+        await sheet.decide("accept", ";", value="1.234")
+    assert await sheet.decide("accept", ";", value="1.234,50") == 1234.5

@@ -27,7 +27,7 @@ from agentraft_ray._util.tables.base import (
 from agentraft_ray._util.tables.lines import MAX_LINE_CHARS, LongLine, read_lines
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["csv_line", "escape_cell", "mark_as_utf8", "read_delimited"]
+__all__ = ["csv_line", "escape_cell", "mark_as_utf8", "read_delimited", "unescape_cell"]
 
 # Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
 _SIGN = r"[-=+@\uff0d\uff1d\uff0b\uff20]"
@@ -54,6 +54,11 @@ def escape_cell(text: str) -> str:
     ("'=1+1", "a;'=1+1", 'a=1')
     """
     return _FORMULA.sub("'", text)
+
+
+def unescape_cell(text: str) -> str:
+    """Undo `escape_cell`."""
+    return _ESCAPE.sub("", text) if "'" in text else text
 
 
 def csv_line(values: Iterable[object], *, escapes: bool = True) -> str:
@@ -180,7 +185,7 @@ def _read_rows(lines: Iterable[str], separator: str, name: str, columns: Columns
             yield number, Unreadable(reason, place)
             continue
         if not columns.is_verbatim:
-            cells = [_ESCAPE.sub("", cell) if "'" in cell else cell for cell in cells]
+            cells = [*map(unescape_cell, cells)]
         if len(cells) != width and is_blank(cells):
             continue
         width = width or len(cells)
