@@ -110,7 +110,7 @@ _MONTHS = {
 } | {"mrz": 3}
 _NUMBER = re.compile(
     r"""(?P<sign>[-+]?)
-    (?P<whole>[1-9]\d{0,2}(?P<group>[., '])\d{3}(?:(?P=group)\d{3})*|\d*)
+    (?P<whole>[1-9]\d{0,2}(?P<group>[., '])\d{3}(?:(?P=group)\d{3})*(?!e)|\d*)
     (?:(?P<mark>[.,])(?P<fraction>\d*))?
     (?P<exponent>e[-+]?\d{1,4})?""",
     re.VERBOSE,

@@ -206,3 +206,9 @@ async def test_column_decides_an_ambiguous_known_answer(tmp_path: Path) -> None:
         batch = batch_of(shop, saved(tmp_path, "id;due\n0;1.234\n1;12,50\n"))
         await batch.run()
         assert [row.id for row in await batch.rows(wrong=False)] == ["0", "1"]
+
+
+def test_exponent_follows_a_fraction() -> None:
+    assert (
+        read_cell("1.225E+01", Shape("number")) == read_cell("1,225E+01", Shape("number")) == 12.25
+    )
