@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
@@ -23,6 +24,9 @@ __all__ = [
 
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
 DAMAGE = (ValueError, EOFError, zlib.error, OSError)
+
+_TOTAL = re.compile(r"(?i)\s*((grand )?totals?|sum|(gesamt)?summe|gesamt(ergebnis)?):?\s*")
+_AMOUNT = re.compile(r"[-+\d\s.,'%$€£]+")
 
 Records = Iterator[tuple[int, Any]]
 """Records or `Unreadable`s, each with the number of its row in a spreadsheet, or of its line."""
@@ -89,7 +93,7 @@ def name_cells(rows: Records, header: list[str], table: str, columns: Columns) -
     names = columns.spell(header if columns.is_verbatim else [it.strip() for it in header], table)
     # A spreadsheet also saves empty columns, and pandas saves its index without a name.
     unnamed = [] if columns.is_verbatim else [at for at, name in enumerate(names) if not name]
-    for number, cells in rows:
+    for number, cells in rows if columns.is_verbatim else _without_totals(rows, table):
         if isinstance(cells, Unreadable):
             yield number, cells
             continue
@@ -102,6 +106,33 @@ def name_cells(rows: Records, header: list[str], table: str, columns: Columns) -
             if filled:
                 record = {name: cells[filled[0]] if not name else record[name] for name in names}
         yield number, record
+
+
+def _without_totals(rows: Records, table: str) -> Records:
+    """Replace a last row of totals by an `Unreadable`, because a step might pay its sum."""
+    held = None
+    for number, cells in rows:
+        if held is not None and (isinstance(cells, Unreadable) or not is_blank(cells)):
+            yield held
+            held = None
+        if not isinstance(cells, Unreadable) and _has_totals(cells):
+            held = number, cells
+        else:
+            yield number, cells
+    if held is not None:
+        reason = (
+            f"The last row of {table} must be data, got a row of totals. Delete it, or move it up "
+            "if it is data."
+        )
+        yield held[0], Unreadable(reason, repr(held[1]))
+
+
+def _has_totals(cells: list[Any]) -> bool:
+    texts = (str(cell) for cell in cells if cell not in (None, ""))
+    if not _TOTAL.fullmatch(next(texts, "")):
+        return False
+    amounts = [*texts]
+    return bool(amounts) and all(map(_AMOUNT.fullmatch, amounts))
 
 
 def title_error(table: str, first_line: str, alternative: str = "") -> InvalidConfig:

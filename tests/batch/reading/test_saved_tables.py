@@ -73,6 +73,14 @@ def test_doubtful_header_names_its_cause(tmp_path: Path, text: str, message: str
         records_of(saved(tmp_path, text), "id")
 
 
+def test_last_row_of_totals_is_no_data(tmp_path: Path) -> None:
+    first, second, last = records_of(
+        saved(tmp_path, "id;a;due\nTotal;;1\n2;b;2\nSumme;;3,00\n;;\n")
+    )
+    assert (first["id"], second["id"]) == ("Total", "2")
+    assert "a row of totals" in last.reason
+
+
 def test_single_column_and_unnamed_index_are_tables(tmp_path: Path) -> None:
     texts = records_of(saved(tmp_path, 'text\n"a, b"\n"c\nd, e"\nf; g\n'))
     assert [row["text"] for row in texts] == ["a, b", "c\nd, e", "f; g"]
