@@ -73,6 +73,14 @@ def test_doubtful_header_names_its_cause(tmp_path: Path, text: str, message: str
         records_of(saved(tmp_path, text), "id")
 
 
+def test_last_row_of_totals_is_no_data(tmp_path: Path) -> None:
+    first, second, last = records_of(
+        saved(tmp_path, "id;a;due\nTotal;;1\n2;b;2\nSumme;;3,00\n;;\n")
+    )
+    assert (first["id"], second["id"]) == ("Total", "2")
+    assert "a row of totals" in last.reason
+
+
 def test_single_column_and_unnamed_index_are_tables(tmp_path: Path) -> None:
     texts = records_of(saved(tmp_path, 'text\n"a, b"\n"c\nd, e"\nf; g\n'))
     assert [row["text"] for row in texts] == ["a, b", "c\nd, e", "f; g"]
@@ -206,3 +214,9 @@ async def test_column_decides_an_ambiguous_known_answer(tmp_path: Path) -> None:
         batch = batch_of(shop, saved(tmp_path, "id;due\n0;1.234\n1;12,50\n"))
         await batch.run()
         assert [row.id for row in await batch.rows(wrong=False)] == ["0", "1"]
+
+
+def test_exponent_follows_a_fraction() -> None:
+    assert (
+        read_cell("1.225E+01", Shape("number")) == read_cell("1,225E+01", Shape("number")) == 12.25
+    )
