@@ -451,7 +451,8 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
     spent = f"{view.cost.tokens:,} tokens, {price_text(view.cost)}"
     used = (
         f"{format_count(view.attempts, 'attempt')}, "
-        f"{format_count(view.rollbacks, 'discarded output')}, {spent}, {view.cost.seconds:.1f} s "
+        f"{format_count(view.rollbacks, 'restart')} after a rejection, "
+        f"{spent}, {view.cost.seconds:.1f} s "
         "of work"
     )
     printer.line(f"used      {used}")

@@ -220,15 +220,10 @@ class ChangeFeed:
             if is_first or len(newest) < count or (until is not None and newest[-1] <= until):
                 break
         self._ended_until = newest[0] if newest else until
-        return (
-            []
-            if is_first
-            else [
-                entry.run_id
-                for entry in newest
-                if (until is None or entry > until) and entry.run_id not in self._ended
-            ]
-        )
+        if is_first:
+            return []
+        # A run that was reported before is listed too, because it may have been retried since.
+        return [entry.run_id for entry in newest if until is None or entry > until]
 
     def _note_end(self, run_id: str, meta: RunMeta) -> None:
         """Store a run's record count, evicting the oldest entry if there are too many."""

@@ -24,7 +24,7 @@ from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray.checkpoint._log.labels import RunLabel, decode_label, label_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace, RunStore
-from agentraft_ray.client._batch_rows import with_rows
+from agentraft_ray.client._batch_rows import row_ids, with_rows
 from agentraft_ray.client._views import RunPage, RunSummary
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -217,7 +217,7 @@ class RunFilter:
     Attributes:
         statuses: The allowed statuses. An empty set allows all.
         pipeline: The name of the pipeline.
-        text: Text that must occur in the run's id or goal, ignoring case.
+        text: Text that must occur in the run's id, its row's id or its goal, ignoring case.
         has_evaluations: Whether to include the runs that execute the trials of an evaluation.
     """
 
@@ -330,28 +330,31 @@ async def _matching(
     if not wanted.pipeline and not wanted.text and wanted.has_evaluations:
         return [entry for entry, _ in listed]
     found = []
+    rows = await row_ids(logs, [entry.run_id for entry, _ in listed]) if wanted.text else {}
     for entry, stored in listed:
+        # The list shows the id of a run's row in place of its own.
+        searched_ids = f"{entry.run_id}\n{rows.get(entry.run_id) or ''}"
         label = decode_label(logs.cipher, entry.run_id, stored)
         is_match = wanted.matches(
-            entry.run_id, *(("", "") if label is None else (label.pipeline, label.goal))
+            searched_ids, *(("", "") if label is None else (label.pipeline, label.goal))
         )
         if label is None:
             is_incomplete = not stored
         else:
             is_incomplete = label.is_cut and wanted.pipeline in {"", label.pipeline}
         if not is_match and is_incomplete:
-            is_match = await _log_matches(logs, wanted, entry.run_id)
+            is_match = await _log_matches(logs, wanted, entry.run_id, searched_ids)
         if is_match:
             found.append(entry)
     return found
 
 
-async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
+async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str, searched_ids: str) -> bool:
     try:
         state = await _read_initial_state(logs, run_id)
     except (LogCorrupted, ForeignKey):
         return False
-    return wanted.matches(run_id, state.plan.spec.name, state.task.goal)
+    return wanted.matches(searched_ids, state.plan.spec.name, state.task.goal)
 
 
 def _has_status(wanted: RunFilter, meta: RunMeta, *, is_finished: bool) -> bool:

@@ -228,7 +228,16 @@ class StepRecords(Attempts):
     def status(self, state: RunState, attempt: int) -> AttemptStatus:
         if status := self.outcome(attempt).status:
             return status
-        if attempt < state.history(self.step).attempt:
+        is_past = attempt < state.history(self.step).attempt
+        # A rejected output that was kept for a reviewer has no record of its rejection.
+        certificate = self.outcome(attempt).certificate
+        if (
+            (is_past or state.finished)
+            and certificate
+            and verdict_view(certificate).kind == "reject"
+        ):
+            return "rejected"
+        if is_past:
             return "stopped"
         if state.finished is not None:
             return "stopped" if self.has_started(state) else "pending"

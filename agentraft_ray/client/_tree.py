@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -26,6 +26,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.client._summaries import live_metas, status_of
 from agentraft_ray.client._transcripts import (
     AttemptStatus,
     StepRecords,
@@ -219,13 +220,19 @@ class _TreeBuilder:
     def _build_step(self, state: RunState, log: StepRecords) -> TreeNode:
         log.capture(state)
         attempts = [self._build_attempt(state, log, it) for it in log.list_attempts(state)]
+        for at in range(1, len(attempts)):
+            if attempts[at].attempt > attempts[at - 1].attempt + 1:
+                name = f"{attempts[at].name} (going back has skipped a number)"
+                attempts[at] = replace(attempts[at], name=name)
         name = state.plan.name(log.step)
-        if len(attempts) == 1 and not attempts[0].attempt:
-            return replace(attempts[0], kind="step", name=name)
-        step = replace(attempts[-1], kind="step", name=name, summary="")
-        if step.status in ("rejected", "failed", "rolled_back"):  # Another attempt may follow.
+        status = attempts[-1].status
+        if state.finished is None:  # Another attempt may follow, or may run without a record yet.
             status = log.status(state, state.history(log.step).attempt)
-            step = replace(step, status=step.status if state.finished else status)
+            if status in ("rejected", "failed") and log.step in state.ready:
+                status = "running"
+        if len(attempts) == 1 and not attempts[0].attempt and status == attempts[0].status:
+            return replace(attempts[0], kind="step", name=name)
+        step = replace(attempts[-1], kind="step", name=name, summary="", status=status)
         return _enclose(replace(step, cost=_add_costs(attempts)), attempts)
 
     def _build_attempt(self, state: RunState, log: StepRecords, number: int) -> TreeNode:
@@ -292,7 +299,26 @@ async def read_tree(logs: RunLogs, run_id: str) -> RunTree:
     state = RunState(run_id)
     async for state, _ in logs.replay(run_id, builder.note):  # noqa: B007 - the last state is used below
         pass
-    return builder.build(state)
+    tree = builder.build(state)
+    # A parent that was cancelled has no record of how its children have ended.
+    unknown = [run_id for step in tree.steps for run_id in _unknown_children(step)]
+    if not unknown:
+        return tree
+    statuses = {run_id: status_of(meta) for run_id, meta in await live_metas(logs.store, unknown)}
+    return replace(tree, steps=[_with_statuses(step, statuses) for step in tree.steps])
+
+
+def _unknown_children(node: TreeNode) -> Iterator[str]:
+    if node.child_run_id and node.status == "unknown":
+        yield node.child_run_id
+    for child in node.children:
+        yield from _unknown_children(child)
+
+
+def _with_statuses(node: TreeNode, statuses: Mapping[str, str]) -> TreeNode:
+    status = statuses.get(node.child_run_id or "") if node.status == "unknown" else None
+    children = [_with_statuses(child, statuses) for child in node.children]
+    return replace(node, status=status or node.status, children=children)
 
 
 def _nest(calls: Iterable[tuple[int, str, TreeNode]]) -> list[TreeNode]:

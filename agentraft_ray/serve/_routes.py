@@ -312,7 +312,10 @@ async def list_runs(
     ] = None,
     pipeline: Annotated[str, Query(max_length=500)] = "",
     text: Annotated[
-        str, Query(max_length=200, description="Text to search for in the id or the goal.")
+        str,
+        Query(
+            max_length=200, description="Text to search for in the id, the row's id or the goal."
+        ),
     ] = "",
     limit: Annotated[int, Query(ge=1, le=500)] = 50,
     after: Annotated[

@@ -178,6 +178,15 @@ def test_one_command_serves_page_without_key(deployment: Deployment, driver: Any
     page = Page(driver)
     driver.get(f"http://127.0.0.1:{port}/")
     page.click("#ticket button")
+    page.click("#ticket button")
+    page.wait_for_text(REPLY)
+    address = page.js("return location.hash")
+    page.click("#ticket button")  # The second click of a double click may also come late.
+    page.js("location.hash = 'unknown'")
+    page.wait_for_text("There is no ticket")
+    assert page.js("return document.getElementById('review').hidden")
+    assert REPLY not in page.js("return document.body.textContent")
+    page.js("location.hash = arguments[0]", address)
     page.wait_for_text(REPLY)
     page.click("#reject")
     page.wait_for_text("within 2 days")
@@ -192,6 +201,11 @@ def test_one_command_serves_page_without_key(deployment: Deployment, driver: Any
     assert httpx.get(f"http://127.0.0.1:{port}/tasks/unknown/events").status_code == 404
     process.send_signal(signal.SIGINT)
     assert process.wait(WAIT_S) == 0
+    page.js("location.hash = 'another'")
+    page.wait_for_text("The service is unavailable.")
+    submissions = "return performance.getEntriesByType('resource').map(it => it.name)"
+    ids = {url.split("/")[4] for url in page.js(submissions) if "/tasks/" in url}
+    assert ids - {"unknown", "another"} == {address[1:]}
 
 
 def read_match(process: subprocess.Popen[bytes], pattern: str) -> str:

@@ -3,6 +3,7 @@
 
 const KEY = "agentraft-token";
 const ASK_MS = 200;
+const MAX_SILENCE_MS = 40_000; // The server sends a heartbeat every 15 seconds.
 const tabs = new BroadcastChannel("agentraft"); // Reaches only pages from this server.
 
 export class Problem extends Error {
@@ -15,6 +16,7 @@ export class Problem extends Error {
 
 export const session = {
   me: null,
+  onRefused() {}, // Called when the server no longer accepts the token.
   may(scope) {
     return Boolean(this.me?.scopes.includes(scope));
   },
@@ -55,6 +57,7 @@ async function refused(answer) {
   try {
     problem = await answer.json();
   } catch { /* A proxy's error page is not JSON. */ }
+  if (answer.status === 401) session.onRefused();
   return new Problem(answer.status, problem);
 }
 
@@ -132,7 +135,7 @@ export async function follow(path, { signal, take, state = () => {} }) {
     } catch (error) {
       if (signal.aborted) return;
       if (error instanceof Problem && error.status < 500 && error.status !== 429) {
-        state("refused");
+        state(error.status === 401 ? "no token" : "refused");
         throw error;
       }
     }
@@ -147,7 +150,9 @@ async function* frames(body) {
   let rest = "";
   try {
     for (;;) {
-      const { value, done } = await reader.read();
+      // A connection that a sleeping laptop or a router has dropped reports no error.
+      const silence = setTimeout(() => reader.cancel().catch(() => {}), MAX_SILENCE_MS);
+      const { value, done } = await reader.read().finally(() => clearTimeout(silence));
       if (done) return;
       const parts = (rest + value).split("\n\n");
       rest = parts.pop();

@@ -1,5 +1,6 @@
 // The list of batches, and the page of one batch. The server sorts and pages the rows, so the size of a batch does not matter here.
 
+import { readQuery, writeQuery } from "./address.js";
 import { download, get, pause, post, session } from "./api.js";
 import { isStalled, keepReading, table } from "./boards.js";
 import { courseCharts, courseLegend } from "./course.js";
@@ -70,9 +71,11 @@ export async function batchPage(main, signal, name) {
 class BatchPage {
   constructor(main, signal, path, batch) {
     Object.assign(this, { signal, path, batch });
-    this.filter = { ...NO_FILTER, id: "" };
-    this.order = { sort: "position", descending: false };
-    this.cursors = []; // The `after` cursor of each page except the first.
+    const query = readQuery();
+    this.filter = { ...Object.fromEntries(Object.keys(NO_FILTER).map((name) => [name, query.get(name)])), id: query.get("id") ?? "" };
+    for (const flag of ["blocked", "wrong"]) this.filter[flag] &&= true;
+    this.order = { sort: query.get("sort") in SORTS ? query.get("sort") : "position", descending: query.has("descending") };
+    this.cursors = query.getAll("after"); // The `after` cursor of each page except the first.
     this.page = { rows: [], next: null };
     this.groups = { causes: [], other_rows: 0 };
     this.selected = new Map(); // position -> the row as it was displayed when it was selected
@@ -88,6 +91,8 @@ class BatchPage {
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
       Object.entries(SORTS).flatMap(([sort, label]) => ["ascending", "descending"].map((way) => h("option", { value: `${sort} ${way}` }, `${sort === "position" ? sort : label}, ${way}`))));
     this.search = h("input", { type: "search", id: "search", placeholder: "exact id", "aria-label": "Find a row by its id", onchange: () => this.show({ id: this.search.value }) });
+    this.sorter.value = `${this.order.sort} ${this.order.descending ? "descending" : "ascending"}`;
+    this.search.value = this.filter.id;
     this.tools = h("div", { class: "row selection" });
     this.rows = h("div", { class: "scroll", id: "rows" }, loading());
     this.pager = h("div", { class: "row end" });
@@ -161,6 +166,8 @@ class BatchPage {
     const reading = this.reading = new AbortController();
     const signal = AbortSignal.any([this.signal, reading.signal]);
     const given = { ...this.filter, id: this.filter.id || null, ...this.order, after: this.cursors.at(-1) ?? null, limit: PAGE_ROWS };
+    const { sort, descending } = this.order;
+    if (!isQuiet && !signal.aborted) writeQuery({ ...this.filter, sort: sort !== "position" && sort, descending, after: this.cursors });
     if (!isQuiet) this.rows.setAttribute("aria-busy", "true");
     try {
       this.page = await get(`${this.path}/rows?${new URLSearchParams(Object.entries(given).filter(([, value]) => value !== null))}`, signal);

@@ -93,7 +93,7 @@ export function bytes(size) {
 }
 
 export function money({ usd, usd_at_least: known }) {
-  const text = `$${known >= 1 || !known ? known.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 }) : known.toFixed(4)}`;
+  const text = `$${known >= 1 || !known ? known.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 }) : known.toFixed(Math.max(4, Math.min(10, -Math.floor(Math.log10(known)))))}`;
   return usd !== null ? text : known ? `at least ${text}` : "unknown price";
 }
 

@@ -17,6 +17,7 @@ import { runsPage } from "./runs.js";
 const main = document.getElementById("main");
 const link = document.getElementById("link");
 let shown = null;
+let isSigningIn = false;
 
 async function show() {
   shown?.abort();
@@ -45,13 +46,17 @@ async function show() {
     else if (page === "review") await reviewPage(main, signal, Object.fromEntries(new URLSearchParams(query)));
     else await runsPage(main, signal);
   } catch (error) {
-    if (signal.aborted) return;
-    if (error instanceof Problem && error.status === 401) await signIn();
-    else replace(main, h("section", { class: "card" }, h("h1", {}, "Error"), h("p", { role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "← Runs"))));
+    if (signal.aborted || error.status === 401) return; // `signIn` shows the page again.
+    replace(main, h("section", { class: "card" }, h("h1", {}, "Error"), h("p", { role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "← Runs"))));
   }
 }
 
+// Ask for a token until the server accepts one, and then show the page.
 async function signIn() {
+  if (isSigningIn) return;
+  isSigningIn = true;
+  shown?.abort();
+  changes.stop();
   for (;;) {
     try {
       session.me = await get("/v1/me");
@@ -71,6 +76,7 @@ async function signIn() {
       session.token = values?.token.trim() ?? "";
     }
   }
+  isSigningIn = false;
   changes.start(state);
   const hasBatches = !location.hash && (await get("/v1/batches").catch(() => [])).some((batch) => !isEvaluation(batch));
   if (hasBatches && !location.hash) history.replaceState(null, "", "#/batches");
@@ -78,6 +84,7 @@ async function signIn() {
 }
 
 function state(text) {
+  if (link.textContent === text) return; // A screen reader would announce it again.
   link.textContent = text;
   link.className = `link is-${text.replace(" ", "-")}`;
 }
@@ -102,6 +109,11 @@ function showKeys() {
   ask("Keyboard shortcuts", [h("dl", { class: "facts" }, keys.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
 }
 
+// The address selects the page, so the link must not change it.
+document.querySelector("a.skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  main.focus();
+});
 document.getElementById("keys").addEventListener("click", showKeys);
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
@@ -126,7 +138,8 @@ await findToken();
 window.addEventListener("hashchange", ({ newURL }) => {
   history.replaceState(null, "", newURL); // The old page may have rewritten the address before this event.
   if (location.hash.startsWith("#token=")) location.reload();
-  else show();
+  else if (!isSigningIn) show();
 });
+session.onRefused = signIn;
 signIn();
 revealBreakers();

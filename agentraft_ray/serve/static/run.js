@@ -1,13 +1,16 @@
 // The page of one run: its status, tree, input, output, actions and log. Its events keep the page up to date.
 
 import { follow, get, pathOf, pause, post, session } from "./api.js";
+import * as changes from "./changes.js";
 import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
 import { undoneChoices, undoneIn } from "./effects.js";
 import { causeBadge, headline } from "./review-item.js";
+import { runsLink } from "./runs.js";
 import { TreeCard } from "./tree.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
 const GATHER_MS = 120;
+const DOUBLE_CLICK_MS = 500;
 const ENTRIES_SHOWN = 200; // Initially, and for each further page.
 const MAX_ENTRIES_SHOWN = 1000; // For a growing log. Explicitly requested records are kept.
 const PAGE = 1000;
@@ -33,6 +36,7 @@ export async function runPage(main, signal, runId, step, attempt) {
   const page = new RunPage(main, signal, runId, step, attempt);
   await page.load();
   page.follow();
+  changes.onUpdate((update) => page.take(update), signal);
 }
 
 class RunPage {
@@ -65,11 +69,17 @@ class RunPage {
     await Promise.all([this.tree.update(this.run), this.readLog()]);
   }
 
+  // The run's own stream reports changes at once, but ends with the run.
   follow() {
-    follow(`${this.path}/events`, {
-      signal: this.signal,
-      take: () => this.readNew(),
-    }).then(() => this.readNew()).catch((error) => toast(error.message, "bad"));
+    this.following ??= follow(`${this.path}/events`, { signal: this.signal, take: () => this.readNew() })
+      .then(() => this.readNew(), (error) => !this.signal.aborted && toast(error.message, "bad"))
+      .finally(() => { this.following = null; });
+  }
+
+  // The store's feed also reports a retry from elsewhere, and the progress of child runs.
+  take({ changed, is_partial: isPartial }) {
+    const isOutdated = changed.some(([runId, , records]) => (runId === this.runId ? records !== this.run.records : this.tree.showsRun(runId)));
+    if (isPartial || isOutdated || this.isStale) this.readNew();
   }
 
   // Events arrive in bursts. Reload the run once for each burst, with one request at a time.
@@ -82,10 +92,14 @@ class RunPage {
           this.isStale = false;
           const started = performance.now();
           await this.load();
+          this.hasFailed = false;
+          if (!ENDED.has(this.run.status)) this.follow();
           if (this.isStale) await pause(Math.max(GATHER_MS, performance.now() - started), this.signal); // leave time for the server and the user
         }
       } catch (error) {
-        if (!this.signal.aborted) toast(error.message, "bad");
+        if (!this.signal.aborted && !this.hasFailed) toast(error.message, "bad");
+        this.hasFailed = true;
+        this.isStale = !(error.status < 500); // The feed's next update tries again.
       } finally {
         this.timer = 0;
       }
@@ -150,7 +164,7 @@ class RunPage {
       ["Steps", `${run.verified.join(" of ")} committed`],
       ["Started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],
       isOver ? ["Duration", duration(run.updated_at - run.started_at)] : null,
-      ["Usage", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "discarded output")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
+      ["Usage", `${count(run.attempts, "attempt")}, ${run.rollbacks ? `${count(run.rollbacks, "restart")} after a rejection, ` : ""}${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
       Object.keys(run.budget).length ? ["Budget", Object.entries(run.budget).map(([name, limit]) => `${number(limit, 2)} ${name}`).join(", ")] : null,
       run.forked_from ? ["Forked from", h("a", { href: runLink(run.forked_from) }, run.forked_from)] : null,
       run.parent ? ["Parent", h("a", { href: runLink(run.parent) }, run.parent)] : null,
@@ -159,10 +173,10 @@ class RunPage {
     ].filter(Boolean);
     const mayOperate = session.may("operate");
     replace(this.head,
-      h("div", { class: "row" }, h("a", { class: "back", href: "#/" }, "← Runs"), h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
+      h("div", { class: "row" }, h("a", { class: "back", href: runsLink() }, "← Runs"), h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
         mayOperate ? h("span", { class: "row" },
           h("button", { type: "button", id: "fork", onclick: () => this.fork() }, "Fork…"),
-          isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", onclick: () => this.retry() }, "Retry") : null,
+          isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", disabled: this.isRetrying, onclick: () => this.retryOnce() }, run.parent ? "Retry the parent" : "Retry") : null,
           isOver ? null : h("button", { type: "button", id: "cancel", class: "danger", onclick: () => this.cancel() }, "Cancel…")) : null),
       run.goal && h("p", { class: "run-goal", title: run.goal.slice(0, REASON_CHARS) }, run.goal.slice(0, REASON_CHARS)),
       run.error ? h("p", { class: "is-bad goal", role: "alert" }, run.error) : null,
@@ -231,7 +245,7 @@ class RunPage {
     return item;
   }
 
-  async fork(step) {
+  async fork(step = this.run.steps_shown.find(({ status }) => status !== "committed" && status !== "pending")?.name) {
     const names = this.run.steps_shown.map((one) => one.name);
     const select = h("select", { name: "step" }, names.map((name) => h("option", { value: name, selected: name === step }, name)));
     const values = await ask("Fork this run", [
@@ -250,18 +264,35 @@ class RunPage {
     }
   }
 
-  async retry() {
-    const choices = undoneChoices(this.run.effects);
-    const values = choices ? await ask("Retry this run", choices, { yes: "Retry" }) : {};
-    if (!values) return;
+  // The button is disabled meanwhile, so that a double click sends one request.
+  async retryOnce() {
+    this.isRetrying = true;
+    this.drawHead();
     try {
-      const done = await post(`${this.path}/retry`, { undone: undoneIn(values) });
-      toast(done.is_driven ? "The run continues from the step that failed." : "The run was reopened. Resume it to continue.");
-      this.follow();
-      this.readNew();
+      await this.retry();
+      await pause(DOUBLE_CLICK_MS, this.signal); // The run may have failed again by the second click.
     } catch (error) {
-      toast(error.message, "bad");
+      if (!this.signal.aborted) toast(error.message, "bad");
+    } finally {
+      this.isRetrying = false;
+      this.drawHead();
     }
+  }
+
+  // Only its parent runs a child, so a retry starts at the top.
+  async retry() {
+    let run = this.run;
+    while (run.parent) run = await get(pathOf(run.parent), this.signal);
+    if (run.status !== "failed" && run.status !== "cancelled") {
+      throw new Error(`The parent ${run.run_id} ${run.status === "succeeded" ? "has succeeded without this run. To run it again, fork the parent." : "has not ended, and decides whether this run is repeated."}`);
+    }
+    const choices = undoneChoices(run.effects);
+    const values = choices ? await ask(`Retry ${run.run_id}`, choices, { yes: "Retry" }) : {};
+    if (!values) return;
+    const done = await post(`${pathOf(run.run_id)}/retry`, { undone: undoneIn(values) });
+    toast(done.is_driven ? "The run continues from the step that failed." : "The run was reopened. It continues when its own program runs again, or a server that has its pipeline.");
+    if (run.run_id === this.runId) this.readNew();
+    else location.hash = runLink(run.run_id);
   }
 
   async cancel() {
@@ -283,11 +314,16 @@ const SIGNS = { committed: "✓", rejected: "✗", failed: "✗", rolled_back: "
 
 function entryOf(entry) {
   const verdict = entry.verdict;
+  // A hint often repeats the reasoning, and the detail may repeat both.
+  const texts = [entry.detail, verdict?.reasoning, verdict?.hint].map((text) => text ?? "");
+  const contains = (text, part) => text.toLowerCase().includes(part.toLowerCase());
+  const isRepeated = (at) => texts.some((other, place) => contains(other, texts[at]) && (place < at || other.length > texts[at].length));
+  const remarks = texts.filter((_, at) => at > 0 && !isRepeated(at));
   return h("li", { class: `entry is-${entry.kind}`, "data-position": entry.position },
     h("time", {}, clock(entry.at)),
     h("span", { class: "sign", "aria-hidden": "true" }, SIGNS[entry.kind] ?? "·"),
     h("span", { class: "kind" }, KIND_NAMES[entry.kind] ?? entry.kind.replace("_", " ")),
     h("span", { class: "about" }, entry.step, entry.step && entry.kind !== "command" ? h("small", {}, ` #${entry.attempt}`) : null),
     h("span", { class: "detail" }, verdict ? `${verdict.verifier}: ${verdictName(verdict)}. ` : "", entry.detail,
-      [verdict?.reasoning, verdict?.hint].filter(Boolean).map((text) => h("span", { class: "hint" }, ` ${text}`))));
+      remarks.map((text) => h("span", { class: "hint" }, ` ${text}`))));
 }

@@ -1,6 +1,7 @@
 // The page of all runs: counts, filters, and a list that renders only the visible rows.
 
-import { get, isEvaluation, post, session } from "./api.js";
+import { readQuery, writeQuery } from "./address.js";
+import { get, isEvaluation, pause, post, session } from "./api.js";
 import { ago, ask, badge, field, h, number, reason, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 
@@ -9,47 +10,83 @@ const PAGE = 200;
 const IDS_MAX = 100;
 const AHEAD_ROWS = 20;
 const REFRESH_MS = 700;
+const TYPING_MS = 250;
 const MAX_RUNS = 5000; // When updates have added more runs, the list is reloaded.
 
+let lastAddress = "#/";
+
+// The address of the list as the user has left it.
+export const runsLink = () => lastAddress;
+
 export async function runsPage(main, signal) {
-  const filters = { statuses: new Set(), pipeline: "", text: "" };
-  const list = new RunList(filters, signal);
-  const counts = h("dl", { class: "counts" });
-  const rate = h("span", { class: "rate" });
+  const query = readQuery();
+  const filters = {
+    statuses: new Set(query.getAll("status").filter((status) => STATUSES.includes(status))),
+    pipeline: query.get("pipeline") ?? "",
+    text: query.get("text") ?? "",
+  };
   const pipelines = await get("/v1/pipelines", signal);
+  const select = h("select", { "aria-label": "Pipeline", onchange: () => filter({ pipeline: select.value }) }, h("option", { value: "" }, "all pipelines"));
+  // A server need not serve the pipelines of its store's runs, so the listed runs add theirs.
+  const offerPipelines = (names) => {
+    const offered = new Set([...select.options].map(({ value }) => value));
+    select.append(...[...new Set(names)].filter((name) => !offered.has(name)).map((name) => h("option", { value: name }, name)));
+  };
+  offerPipelines([...pipelines.map((one) => one.pipeline), filters.pipeline]);
+  select.value = filters.pipeline;
+
+  const list = new RunList(filters, signal, (runs) => offerPipelines(runs.map((run) => run.pipeline)));
+  const saveAddress = () => {
+    if (signal.aborted) return;
+    writeQuery({ status: [...filters.statuses], pipeline: filters.pipeline, text: filters.text, row: list.topRow });
+    lastAddress = location.hash || "#/";
+  };
+  const filter = (changed) => {
+    Object.assign(filters, changed);
+    list.view.scrollTop = 0;
+    saveAddress();
+    list.reload();
+  };
+  list.view.addEventListener("scroll", delayed(saveAddress, TYPING_MS), { passive: true });
+  list.view.addEventListener("click", saveAddress);
 
   const search = h("input", {
-    type: "search", id: "search", placeholder: "id or goal", "aria-label": "Search in ids and goals", autocomplete: "off",
-    oninput: delayed(() => { filters.text = search.value.trim(); list.reload(); }, 250),
+    type: "search", id: "search", value: filters.text, placeholder: "id or goal", "aria-label": "Search in ids and goals", autocomplete: "off",
+    oninput: delayed(() => filter({ text: search.value.trim() }), TYPING_MS),
   });
-  const select = h("select", { "aria-label": "Pipeline", onchange: () => { filters.pipeline = select.value; list.reload(); } },
-    h("option", { value: "" }, "all pipelines"),
-    [...new Set(pipelines.map((one) => one.pipeline))].map((name) => h("option", { value: name }, name)));
   const chips = STATUSES.map((status) => h("button", {
-    type: "button", class: `chip is-${status}`, "aria-pressed": "false", "data-status": status,
-    onclick(event) {
-      const pressed = filters.statuses.has(status) ? !filters.statuses.delete(status) : Boolean(filters.statuses.add(status));
-      event.currentTarget.setAttribute("aria-pressed", String(pressed));
-      list.reload();
+    type: "button", class: `chip is-${status}`, "aria-pressed": String(filters.statuses.has(status)), "data-status": status,
+    onclick({ currentTarget: chip }) {
+      if (!filters.statuses.delete(status)) filters.statuses.add(status);
+      chip.ariaPressed = String(filters.statuses.has(status));
+      filter({});
     },
   }, status));
 
   replace(main,
-    h("section", { class: "summary", "aria-label": "Activity" }, counts, rate),
+    activity(signal),
     h("section", { class: "filters", "aria-label": "Filters" },
       h("div", { class: "chips", role: "group", "aria-label": "Status" }, chips), select, search,
       session.may("submit") && pipelines.length ? h("button", { type: "button", class: "main", id: "submit", onclick: () => submit(pipelines) }, "New run") : null),
     list.element);
+  changes.onUpdate((update) => list.take(update), signal);
+  await list.reload();
+  await list.scrollToRow(Math.min(MAX_RUNS, Number(query.get("row")) || 0));
+  saveAddress();
+}
 
+// The counts of all runs in the store. The retry of a batch's waiting row cancels its run and starts another.
+function activity(signal) {
+  const counts = h("dl", { class: "counts" });
+  const rate = h("span", { class: "rate" });
   const show = (update) => {
-    replace(counts, [["running", update.running], ["waiting", update.waiting], ["succeeded", update.succeeded], ["failed", update.failed], ["cancelled", update.cancelled]]
-      .map(([name, value]) => h("div", { class: `count is-${name}` }, h("dt", {}, name), h("dd", {}, number(value)))));
+    replace(counts, STATUSES.map((status) => h("div", { class: `count is-${status}` },
+      h("dt", {}, status === "cancelled" ? "cancelled or replaced" : status), h("dd", {}, number(update[status])))));
     rate.textContent = `${number(update.records_per_s, 1)} records/s · ${number(update.ended_per_s, 1)} runs ended/s`;
   };
   if (changes.last) show(changes.last);
-  const end = changes.onUpdate((update) => { show(update); list.take(update); });
-  signal.addEventListener("abort", end);
-  await list.reload();
+  changes.onUpdate(show, signal);
+  return h("section", { class: "summary", "aria-label": "Activity" }, counts, rate);
 }
 
 async function submit(pipelines) {
@@ -72,13 +109,15 @@ async function submit(pipelines) {
 // --- the list ---
 
 class RunList {
-  constructor(filters, signal) {
-    this.filters = filters;
-    this.signal = signal;
+  // `onRead` receives all runs that the server returns.
+  constructor(filters, signal, onRead) {
+    Object.assign(this, { filters, signal, onRead });
+    this.hasMissedChanges = false;
+    this.isRefreshing = false;
     this.runs = [];
     this.at = new Map(); // run id -> its index in `runs`
     this.next = null;
-    this.isLoading = false;
+    this.loading = null; // The request for the next page.
     this.generation = 0;
     this.added = 0; // The number of runs added at the top since the last reload.
     this.changed = new Set(); // Listed runs that are stale.
@@ -96,12 +135,26 @@ class RunList {
     this.view.addEventListener("keydown", (event) => this.key(event));
     const resized = new ResizeObserver(() => { this.clear(); this.draw(); });
     resized.observe(this.view);
-    const timer = setInterval(() => this.refresh(), REFRESH_MS);
+    const timer = setInterval(() => this.refreshOnce(), REFRESH_MS);
     signal.addEventListener("abort", () => { resized.disconnect(); clearInterval(timer); });
   }
 
   get isAtTop() {
     return this.view.scrollTop < this.rowHeight;
+  }
+
+  get topRow() {
+    return Math.floor(this.view.scrollTop / this.rowHeight);
+  }
+
+  async scrollToRow(place) {
+    for (let known = -1; known < this.runs.length && this.runs.length <= place + AHEAD_ROWS;) {
+      known = this.runs.length;
+      await this.more();
+    }
+    if (!place || this.signal.aborted) return;
+    this.paint();
+    this.view.scrollTop = place * this.rowHeight;
   }
 
   get rowHeight() {
@@ -115,7 +168,9 @@ class RunList {
     this.unlisted.clear();
     this.news.hidden = true;
     const page = await this.read(null);
-    if (page === null || generation !== this.generation) return;
+    if (generation !== this.generation) return;
+    this.hasMissedChanges ||= page === null;
+    if (page === null) return;
     this.runs = [];
     this.at.clear();
     this.clear();
@@ -123,13 +178,16 @@ class RunList {
     this.append(page);
   }
 
-  async more() {
-    if (this.isLoading || this.next === null) return;
-    this.isLoading = true;
+  more() {
+    if (this.next !== null) this.loading ??= this.readMore().finally(() => { this.loading = null; this.draw(); });
+    return this.loading;
+  }
+
+  async readMore() {
     const generation = this.generation;
     const page = await this.read(this.next);
-    this.isLoading = false;
-    if (page !== null && generation === this.generation) this.append(page);
+    if (page === null) await pause(REFRESH_MS, this.signal);
+    else if (generation === this.generation) this.append(page);
   }
 
   async read(after) {
@@ -138,10 +196,19 @@ class RunList {
     if (this.filters.pipeline) query.set("pipeline", this.filters.pipeline);
     if (this.filters.text) query.set("text", this.filters.text);
     if (after) query.set("after", after);
+    return this.request(query);
+  }
+
+  // Return a page, or null after a failure. Only the first of consecutive failures is shown.
+  async request(query) {
     try {
-      return await get(`/v1/runs?${query}`, this.signal);
+      const page = await get(`/v1/runs?${query}`, this.signal);
+      this.hasFailed = false;
+      this.onRead(page.runs.filter((run) => !isEvaluation(run)));
+      return page;
     } catch (error) {
-      if (!this.signal.aborted) toast(error.message, "bad");
+      if (!this.signal.aborted && !this.hasFailed) toast(error.message, "bad");
+      this.hasFailed = true;
       return null;
     }
   }
@@ -154,12 +221,12 @@ class RunList {
     }
     this.next = page.next;
     this.draw();
-    if (this.next !== null && this.runs.length * this.rowHeight < this.view.clientHeight) this.more();
   }
 
   // --- live updates ---
 
   take(update) {
+    this.hasMissedChanges ||= update.is_partial;
     for (const [runId, status, records] of update.changed) {
       const place = this.at.get(runId);
       if (place === undefined) {
@@ -178,30 +245,48 @@ class RunList {
     this.draw();
   }
 
-  async refresh() {
+  async refreshOnce() {
     for (const row of this.rows.values()) row.querySelector(".age").textContent = ago(this.runs[row.place].updated_at);
+    if (this.isRefreshing) return;
+    this.isRefreshing = true;
+    await (this.hasMissedChanges ? this.catchUp() : this.refresh()).finally(() => { this.isRefreshing = false; });
+  }
+
+  // Read the runs again after a gap in the feed. A list that the user has scrolled keeps its place.
+  async catchUp() {
+    this.hasMissedChanges = false;
+    if (this.isAtTop) return this.reload();
+    const generation = this.generation;
+    for (const runId of this.at.keys()) this.changed.add(runId);
+    const page = await this.read(null);
+    this.hasMissedChanges ||= page === null;
+    if (generation === this.generation && page?.runs.some((run) => !this.at.has(run.run_id))) this.announceNewRuns();
+    return this.refresh();
+  }
+
+  announceNewRuns() {
+    this.news.hidden = false;
+    this.news.textContent = "Show new runs";
+  }
+
+  async refresh() {
     const seen = [...this.rows.keys()].map((place) => this.runs[place]?.run_id).filter((id) => this.changed.has(id));
     const unlisted = [...this.unlisted].slice(-IDS_MAX);
     const generation = this.generation;
+    this.hasMissedChanges ||= this.unlisted.size > IDS_MAX;
     this.unlisted.clear();
     if (seen.length) this.put(await this.readSome(seen.slice(0, IDS_MAX)));
     if (!unlisted.length) return;
     const found = (await this.readSome(unlisted)).filter((run) => this.wants(run) && !this.at.has(run.run_id));
     if (!found.length || generation !== this.generation) return;
     if (this.isAtTop) this.prepend(found);
-    else {
-      this.news.hidden = false;
-      this.news.textContent = "Show new runs";
-    }
+    else this.announceNewRuns();
   }
 
   async readSome(runIds) {
-    const query = new URLSearchParams(runIds.map((id) => ["id", id]));
-    try {
-      return (await get(`/v1/runs?${query}`, this.signal)).runs;
-    } catch {
-      return [];
-    }
+    const page = await this.request(new URLSearchParams(runIds.map((id) => ["id", id])));
+    this.hasMissedChanges ||= page === null;
+    return page?.runs ?? [];
   }
 
   put(runs) {
@@ -238,12 +323,13 @@ class RunList {
     const { statuses, pipeline, text } = this.filters;
     if (statuses.size && !statuses.has(run.status)) return false;
     if (pipeline ? run.pipeline !== pipeline : isEvaluation(run)) return false;
-    return !text || `${run.run_id}\n${run.goal}`.toLowerCase().includes(text.toLowerCase());
+    return !text || `${run.run_id}\n${run.row_id ?? ""}\n${run.goal}`.toLowerCase().includes(text.toLowerCase());
   }
 
   // --- rendering ---
 
   clear() {
+    this.focused = document.activeElement?.dataset?.run ?? this.focused; // The next paint restores it.
     for (const row of this.rows.values()) row.remove();
     this.rows.clear();
   }
@@ -267,7 +353,8 @@ class RunList {
       row.remove();
       this.rows.delete(place);
     }
-    const focused = document.activeElement?.dataset?.run;
+    const focused = document.activeElement === document.body ? this.focused : document.activeElement?.dataset?.run;
+    this.focused = undefined;
     for (let place = first; place < last; place += 1) {
       if (this.rows.has(place)) continue;
       const row = rowOf(this.runs[place], place);
@@ -276,7 +363,7 @@ class RunList {
       this.space.append(row);
       if (focused === this.runs[place].run_id) row.querySelector("a").focus({ preventScroll: true });
     }
-    this.view.setAttribute("aria-busy", String(this.isLoading));
+    this.view.setAttribute("aria-busy", String(this.loading !== null));
     this.empty.hidden = this.runs.length > 0;
     this.empty.textContent = "No matching runs.";
     if (last >= this.runs.length - AHEAD_ROWS) this.more();

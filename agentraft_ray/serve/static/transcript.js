@@ -54,7 +54,7 @@ export class Details {
   }
 
   async show(node, run, offset = node.key === this.node?.key ? this.offset : 0) {
-    const version = JSON.stringify([node.key, offset, node.attempt, node.status, node.calls, node.seconds, run.waits.length, node.status === "running" && run.records]);
+    const version = JSON.stringify([node.key, offset, node.attempt, node.status, node.calls, node.seconds, run.waits.length, node.children.map(({ status }) => status), node.status === "running" && run.records]);
     if (version === this.version) return;
     this.version = version;
     try {
@@ -130,8 +130,8 @@ export class Details {
     const calls = node.calls ? this.transcript.calls : [];
     const top = Math.min(...calls.map(({ depth }) => depth));
     const rows = calls.map((call) => {
-      const key = `${call.position} ${call.index} ${call.depth} ${call.status}`;
-      if (!this.rows.has(key)) this.rows.set(key, this.fill(h("li", { class: "call", "data-kind": call.kind, "data-status": statusOf(call) }), call));
+      const key = `${call.position} ${call.index} ${call.depth} ${this.statusOf(call)}`;
+      if (!this.rows.has(key)) this.rows.set(key, this.fill(h("li", { class: "call", "data-kind": call.kind, "data-status": this.statusOf(call) }), call));
       this.rows.get(key).style.setProperty("--depth", Math.min(call.depth - top, MAX_INDENT));
       return this.rows.get(key);
     });
@@ -147,6 +147,12 @@ export class Details {
       `Calls ${number(offset + 1)} to ${number(offset + calls.length)} of ${number(node.calls)}`]);
   }
 
+  // The parent has no record of how a stopped child has ended, but the tree has looked it up.
+  statusOf(call) {
+    const find = (node) => (node.child_run_id === call.child_run_id ? node : node.children.map(find).find(Boolean));
+    return (call.child_run_id && call.status === "unknown" && find(this.node)?.status) || statusOf(call);
+  }
+
   // Draw a call. The server shortens its values less if it is the only call of a request.
   fill(row, call, isComplete = this.node.calls === 1 && this.node.kind === call.kind) {
     const { node } = this;
@@ -158,7 +164,7 @@ export class Details {
         toast(error.message, "bad");
       }
     };
-    const status = statusOf(call);
+    const status = this.statusOf(call);
     const isSelected = node.kind === call.kind && node.first_call === call.index;
     const note = call.is_repeat ? "repeat, not run again" : call.attempt < node.attempt && `from attempt ${call.attempt}`;
     const part = ([label, value]) => h("div", { class: "part", "data-label": label }, h("span", { class: "label" }, label),

@@ -19,7 +19,7 @@ const lineageOf = (node) => (node ? [node, ...lineageOf(node.parent)] : []);
 const endOf = (node) => node.started_at + node.seconds;
 
 export class TreeCard {
-  // `page` provides runId, signal and fork(step). Without `step`, the selection follows the run.
+  // `page` provides runId, signal, readNew() and fork(step). Without `step`, the selection follows the run.
   constructor(page, step, attempt) {
     Object.assign(this, { page, runId: page.runId, signal: page.signal });
     this.wanted = step ? { step, attempt: /^\d+$/.test(attempt ?? "") ? Number(attempt) : null } : null;
@@ -39,13 +39,18 @@ export class TreeCard {
 
   async update(run) {
     this.run = run;
-    if (run.records === this.records && !this.childTrees.size) return;
+    if (run.records === this.records && !this.nodes.some((node) => node.child_run_id)) return; // A child changes without its parent.
     const read = (runId) => get(`${pathOf(runId)}/tree`, this.signal);
     const open = [...this.childTrees].filter(([, tree]) => tree.steps.some(({ status }) => status !== "committed"));
     [this.tree] = await Promise.all([read(this.runId), ...open.map(async ([runId]) => this.childTrees.set(runId, await read(runId)))]);
     this.records = run.records;
     this.link();
     await this.draw();
+  }
+
+  // Whether a change of another run can change this tree.
+  showsRun(runId) {
+    return this.childTrees.has(runId) || this.nodes.some((node) => node.child_run_id === runId && node.status !== "succeeded" && this.run.status !== "running");
   }
 
   // Join the trees of the run and of its opened child runs, and give each node a key that survives updates.
@@ -152,6 +157,7 @@ export class TreeCard {
       try {
         this.childTrees.set(node.child_run_id, await get(`${pathOf(node.child_run_id)}/tree`, this.signal));
         this.link();
+        this.page.readNew(); // The child may have changed before the feed's updates counted for it.
       } catch (error) {
         if (!this.signal.aborted) toast(error.message, "bad");
       }
