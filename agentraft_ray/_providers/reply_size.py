@@ -60,7 +60,8 @@ def limit_urllib3_response(response: Any) -> None:
     """Limit an unread response of urllib3, which requests and botocore read through `stream`."""
     # A wrapper on the instance would form a cycle, which keeps the pool's connections open.
     if not isinstance(response, _LimitedStream):
-        response.__class__ = _with_limit(type(response))
+        kind: type = type(response)
+        response.__class__ = _with_limit(kind)
 
 
 class _LimitedStream:

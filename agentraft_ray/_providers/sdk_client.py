@@ -26,8 +26,6 @@ from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-_DOWNLOADS = ("/content", "/results")
-
 
 class SdkClient:
     """The base class of the OpenAI and Anthropic clients."""
@@ -132,7 +130,7 @@ def _http_client(package: ModuleType, config: ProviderConfig) -> object:
 
 async def _limit_response(response: Any) -> None:
     # The results of a job are read as a stream, and `json_lines` limits each of them.
-    is_download = response.request.method == "GET" and response.url.path.endswith(_DOWNLOADS)
+    is_download = response.request.headers.get("x-stainless-raw-response") == "stream"
     if not (is_download and response.is_success):
         limit_httpx_response(response)
 

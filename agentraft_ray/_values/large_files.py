@@ -55,7 +55,7 @@ class LargeFile:
         with self.lock:
             if signature != self._checked:
                 local.seek(0)
-                if hashlib.file_digest(local, "sha256").hexdigest() != self._digest:  # type: ignore[arg-type]
+                if hashlib.file_digest(local, "sha256").hexdigest() != self._digest:  # type: ignore[call-overload]
                     return False
                 local.seek(0)
                 self._checked = signature

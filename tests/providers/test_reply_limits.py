@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
+import math
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from agentraft_ray import Step, StepContext, Task, llm, wrap
-from agentraft_ray._providers import deadline, job_results, reply_size
+from agentraft_ray._providers import ProviderConfig, deadline, job_results, reply_size
 from agentraft_ray._providers.deadline import Deadline, ReplyTimeout, pause_deadline
 from agentraft_ray._providers.job_results import json_lines
+from agentraft_ray._providers.jobs import JobApi, JobClients
 from agentraft_ray._serving.vllm.client import ServerClient
+from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.providers.broken_server import Behaviour, BrokenServer
 from tests.providers.helpers import KEY, PROVIDERS, request, verifier
 from tests.providers.sdk_calls import SDKS, Sdk, each
@@ -106,6 +112,41 @@ async def test_paused_deadline_does_not_expire() -> None:
     async with Deadline(0.001):
         pause_deadline()
         await asyncio.sleep(0.02)
+
+
+async def test_wait_for_a_rate_limit_is_not_the_time_of_the_request(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deadlines = []
+    admit = RunningStep.admit
+
+    async def note_deadline(self: RunningStep, exchange: Any) -> Any:
+        deadlines.append(getattr(deadline._current.get(), "ends_at", None))
+        return await admit(self, exchange)
+
+    monkeypatch.setattr(RunningStep, "admit", note_deadline)
+    server.script = lambda _: Reply(text="Sorted.")
+    async with wrap(prompt_step(server, "openai", stream=False), store="memory") as coordinator:
+        assert (await coordinator.run(Task("Late."))).success
+    assert deadlines == [math.inf]
+
+
+@pytest.mark.parametrize("provider", ["openai", "anthropic"])
+async def test_results_of_a_job_may_exceed_the_limit_together(
+    server: ModelServer, provider: str
+) -> None:
+    server.script = lambda _: Reply(text="word " * 100_000)
+    config = ProviderConfig(provider, "m", base_url=server.base_url(provider), api_key=KEY)
+
+    async def run_job(api: JobApi) -> list[bool]:
+        body = json.dumps(api.body(config, "", "Sort")).encode()
+        job_id = await api.create("token", [(f"token-{number}", body) for number in range(3)])
+        while (await api.progress(job_id)).stage != "ended":
+            await asyncio.sleep(0.01)
+        return [line.reply is not None async for line in api.results(job_id)]
+
+    async with contextlib.aclosing(JobClients()) as clients:
+        assert await clients.call(config, run_job) == [True] * 3
 
 
 async def repeated(chunk: bytes) -> AsyncIterator[bytes]:

@@ -11,6 +11,7 @@ import pytest
 from pydantic import SecretStr
 
 from agentraft_ray import (
+    File,
     Guard,
     OutputRejected,
     Pipeline,
@@ -24,6 +25,7 @@ from agentraft_ray import (
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import ActionBlocked, RunExpired
 from agentraft_ray.verifier import GroundingVerifier
+from tests.documents import text_pdf
 
 pytestmark = pytest.mark.ray
 
@@ -82,6 +84,23 @@ REPLY = Pipeline(
 PURCHASE = Pipeline([buy], "journal-purchase")
 OFFICE = Pipeline([furnish], "journal-office")
 CHECKOUT = Pipeline([Step("checkout", checkout, timeout_s=600)], "journal-checkout")
+
+
+@pytest.mark.parametrize("place", [{"isolate": "process"}, {"num_cpus": 0.01}], ids=str)
+async def test_other_process_reads_the_document_of_a_part(cluster: Cluster, place: Any) -> None:
+    def measure(ctx: StepContext) -> int:
+        return len(ctx.task.inputs["part"].whole.read())
+
+    child = Step("measure", measure, **place)
+
+    async def read(ctx: StepContext) -> Any:
+        return await ctx.run(child, {"part": ctx.task.inputs["file"].split(pages=1)[1]})
+
+    data = text_pdf("One", "Two", catalog=f"/Padding({'x' * 100_000})")
+    step = Step("read", read, children=[child])
+    async with wrap(step, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        result = await coordinator.run(Task("Read", {"file": File(data)}))
+    assert (result.error, result.output) == (None, len(data))
 
 
 async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:

@@ -312,11 +312,15 @@ class ChildCall(StepCall):
         ):
             return
         execution = self.execution
+        # An isolated step has no access to the store.
+        may_share = not any(step.isolate for step in self._pipeline.block)
         if earlier is not None:
             stored = await execution.use_logs(lambda logs: logs.tasks([earlier.name]))
-            # A child of 0.8 is identified by a task with the whole document.
-            if earlier.name in stored and not stored[earlier.name].identity:
-                return
+            # A task with the whole document, as in 0.8, is identified by those bytes.
+            if earlier.name in stored and not stored[earlier.name].locations:
+                may_share = bool(stored[earlier.name].identity)
+        if not may_share:
+            return
         try:
             with execution.documents.sharing() as documents:
                 record = task_record(task, execution.limits)
