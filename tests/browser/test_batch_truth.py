@@ -132,6 +132,7 @@ def test_page_and_status_name_an_outage_and_mark_estimates(
                 shown = page.until("return document.querySelector('#stall')?.textContent")
                 page.wait_for_text("(partly estimated)")
                 text = page.js("return document.body.innerText")
+                page.screenshot("batch-outage")
                 status = threaded.run(batch.status(refresh=False))
                 page.driver.get(f"{threaded.server.address.link}#/breakers")
                 page.wait_for_text("tickets is stalled")

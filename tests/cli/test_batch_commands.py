@@ -331,6 +331,18 @@ def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, proj
     ]
 
 
+def test_cancel_covers_the_unread_rows(agentraft: Agentraft, project: Path) -> None:
+    command = run_command(project, "unread", 300)
+    agentraft(*command, "--budget", "tokens=500", code=None)
+    before = agentraft("batch", "status", "unread", "--json").document
+    cancelled = agentraft("batch", "cancel", "unread", "--status", "pending", "--json").document
+    assert cancelled == {"rows": before["pending"]}
+    assert before["pending"] > 256
+    agentraft(*command, "--budget", "tokens=500000", code=1)
+    after = agentraft("batch", "status", "unread", "--json").document
+    assert (after["succeeded"], after["cancelled"]) == (before["succeeded"], before["pending"])
+
+
 def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "d", 1)
     assert "no batch 'd'" in agentraft("batch", "status", "d", code=1).err
@@ -396,7 +408,7 @@ def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
 
 
-@pytest.mark.parametrize("line", ["g1,extra", '""', "g0", "broken"])
+@pytest.mark.parametrize("line", ["g1,extra", "g0", "broken"])
 def test_failed_row_that_left_the_input_does_not_fail_the_command(
     agentraft: Agentraft, project: Path, line: str
 ) -> None:

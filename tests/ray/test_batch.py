@@ -144,6 +144,26 @@ def test_refusal_in_a_child_lowers_the_limit(cluster: Cluster, tmp_path: Path) -
     assert (seen[0].concurrency, seen[0].bottleneck) == (1, "overload")
 
 
+def test_outage_on_a_worker_is_named(cluster: Cluster, tmp_path: Path) -> None:
+    named = tmp_path / "named"
+
+    def fetch() -> str:
+        if not named.exists():
+            request = httpx.Request("GET", "http://models.example:8000")
+            httpx.Response(503, request=request).raise_for_status()
+        return "The call is done."
+
+    async def ask(ctx: StepContext) -> str:
+        return await ctx.call(fetch, name="fetch")
+
+    def observe(status: BatchStatus) -> None:
+        if "models.example:8000 is overloaded (HTTP 503)" in status.reason:
+            named.touch()
+
+    batch = wrap(Step("ask", ask), cluster=cluster).batch(["a"], name=uuid.uuid4().hex)
+    assert batch.run(progress=observe).succeeded == 1
+
+
 def test_batch_accepts_dataset_with_mixed_block_types(cluster: Cluster) -> None:
     blocks = [
         pa.table({"id": [1, 2**60 + 1], "note": [None, None]}),

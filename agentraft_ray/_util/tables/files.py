@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from functools import partial
 from pathlib import Path
 
 from agentraft_ray._util.object_stores import open_object, remote_url
@@ -44,9 +43,7 @@ def table_format(name: str) -> str | None:
 def file_at(location: str | os.PathLike[str]) -> TableFile:
     """Return the file at a path, or at the URL of an object store."""
     url = os.fspath(location)
-    return TableFile(
-        url, partial(open_object, url) if remote_url(url) else partial(open, url, "rb")
-    )
+    return TableFile(url, lambda: open_object(url) if remote_url(url) else Path(url).open("rb"))
 
 
 def read_table(file: TableFile, columns: Columns, default_format: str = "csv") -> Records:

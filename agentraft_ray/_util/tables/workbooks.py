@@ -43,7 +43,8 @@ def _read_cells(file: TableFile) -> Iterator[tuple[int, list[Any]]]:
             sheet = book.get_sheet_by_name(names[0], load_merged_cells=False)
     except (calamine.CalamineError, zipfile.BadZipFile, IndexError) as error:
         raise InvalidConfig(
-            f"{file.name} must be a complete workbook without a password: {error}. Save it again."
+            f"{file.name} cannot be read as a workbook: {error}. Save it without a password and "
+            'without stray cells, or as "CSV UTF-8".'
         ) from error
     if names[1:] and names[0] != RESULTS_SHEET:
         _log.warning("Reading only the first sheet of %s, %r.", file.name, names[0])

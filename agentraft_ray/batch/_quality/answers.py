@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from decimal import Decimal
@@ -171,7 +172,7 @@ def interpret_answer(
     If the answer `is_exact`, a human has entered its final form, which no parser may change.
     """
     if is_exact:
-        readings = _readings(answer, output, UNKNOWN, STANDARD)
+        readings = _readings(answer, output, UNKNOWN.of(output), STANDARD)
     else:
         readings = _readings(answer, output, step.output_type.shape, notation)
     typed = []
@@ -203,6 +204,11 @@ def _readings(answer: Any, output: Any, shape: Shape, notation: Notation) -> lis
     if (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
         return [{field: it} for it in _readings(answer, value, shape.part(field), notation)]
+    is_quoted = isinstance(answer, str) and answer.startswith('"')
+    if is_quoted and isinstance(output, str) and not shape.type:
+        # A Parquet export holds the outputs of a step without a type as JSON.
+        with contextlib.suppress(ValueError):
+            return [answer, json.loads(answer)]
     full = shape.of_all([_as_plain(output)])
     # A key may ignore the part of a record that is invalid.
     for kind in (full, Shape(full.type)):
@@ -222,7 +228,7 @@ def _as_plain(value: Any) -> Any:
     """Return an output with dicts and lists in place of its classes, and the same scalars."""
     if (fields := fields_of(value)) is not None:
         return {name: _as_plain(item) for name, item in fields.items()}
-    if isinstance(value, _KINDS["list"]):
+    if isinstance(value, list | tuple | set | frozenset):
         return [*map(_as_plain, value)]
     return value.value if isinstance(value, Enum) else value
 

@@ -25,7 +25,7 @@ from agentraft_ray._values.cells import STANDARD, read_cell
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier.calibration import read_cases
-from tests.batch.shop import batch_of, coordinator_of
+from tests.batch.shop import batch_of, coordinator_of, tickets
 
 CLEAN = [{"id": "1", "text": "Späť, again"}, {"id": "2", "text": "Wrong size"}]
 
@@ -220,3 +220,16 @@ def test_exponent_follows_a_fraction() -> None:
     assert (
         read_cell("1.225E+01", Shape("number")) == read_cell("1,225E+01", Shape("number")) == 12.25
     )
+
+
+@pytest.mark.slow
+async def test_export_of_an_untyped_step_comes_back_as_answers(tmp_path: Path) -> None:
+    outputs = ["billing", '"quoted"', 5, 0.25, True, {"a": [1]}]
+    async with coordinator_of(Step("any", lambda ctx: outputs[int(ctx.task.id)])) as shop:
+        batch = batch_of(shop, tickets(len(outputs)))
+        await batch.run()
+        for suffix in ("csv", "jsonl", "parquet"):
+            await batch.export(path := tmp_path / f"out.{suffix}")
+            again = batch_of(shop, path, name=suffix, answer_column="output")
+            await again.run()
+            assert len(await again.rows(wrong=False)) == len(outputs), suffix

@@ -206,6 +206,15 @@ async def test_answer_that_cannot_be_compared_fails_its_task() -> None:
     assert "cannot be compared" in report.evaluation.clean_runs[0].skipped
 
 
+async def test_column_of_a_saved_table_decides_its_answers(tmp_path: Path) -> None:
+    def total(_: StepContext) -> float:
+        return 1234.0
+
+    (path := tmp_path / "tasks.csv").write_text("ID; Gold\na; 1.234\nb; 12,50\n;\n")
+    report = await evaluate(Step("total", total), path, faults=[], **COLUMNS)
+    assert [run.is_correct for run in report.evaluation.clean_runs] == [True, False]
+
+
 async def test_blank_answer_is_not_graded_wrong() -> None:
     report = await evaluate(
         Step("ten", ten), ROWS, faults=[], scorer=lambda answer: answer == "10", **COLUMNS
