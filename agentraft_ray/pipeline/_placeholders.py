@@ -57,7 +57,11 @@ def path_of(placeholder: str, steps: Collection[str], inputs: Collection[str]) -
             "the step."
         )
     if path[0] not in inputs and path[0] not in steps:
-        raise unknown_placeholder(placeholder, [*inputs, *steps])
+        # The author of a table may spell its column in another letter case.
+        alike = [name for name in (*inputs, *steps) if str(name).casefold() == path[0].casefold()]
+        if len(alike) != 1 or alike[0] in steps:
+            raise unknown_placeholder(placeholder, [*inputs, *steps])
+        path[0] = alike[0]
     return path
 
 

@@ -81,6 +81,7 @@ class BatchPage {
     this.expanded = new Set();
     this.isActing = false;
     this.isOffline = false;
+    this.causesDueAt = 0;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
     this.chart = h("section", { class: "card", id: "verification", "aria-label": "Verification" });
     this.course = h("section", { class: "card", id: "course", "aria-label": "Results over time" }, loading());
@@ -111,7 +112,7 @@ class BatchPage {
         this.drawHead();
         this.drawCauses();
         if (this.batch.updated_at !== this.chartedAt) await this.readCourse();
-        if (isDue && this.batch.updated_at !== shownAt || !this.areCausesCurrent) await this.readCauses();
+        if (isDue && this.batch.updated_at !== shownAt || !this.areCausesCurrent && startedAt >= this.causesDueAt) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
           shownAt = this.batch.updated_at;
           await this.readRows({ isQuiet: true });
@@ -153,7 +154,9 @@ class BatchPage {
   }
 
   async readCauses() {
+    const startedAt = performance.now();
     this.groups = await get(`${this.path}/causes`, this.signal);
+    this.causesDueAt = performance.now() + IDLE_FACTOR * (performance.now() - startedAt); // The server scans the rows.
     this.drawCauses();
   }
 
@@ -301,6 +304,7 @@ class BatchPage {
     const turn = (change) => async () => { if (!this.reading) { change(); await this.readRows(); this.tools.parentElement.scrollIntoView(); } };
     keepingFocus(this.pager, () => replace(this.pager,
       rows.length > 0 && h("span", { class: "dim", id: "range" }, `${number(first + 1)} to ${number(first + rows.length)}${this.matching === null ? "" : ` of ${number(this.matching)}`}`),
+      rows.length > 0 && next === null && this.batch.state !== "finished" && first + rows.length < this.matching && h("span", { class: "dim" }, "The other rows have not been read from the input yet."),
       h("button", { type: "button", id: "previous", disabled: !this.cursors.length, onclick: turn(() => this.cursors.pop()) }, "Previous"),
       h("button", { type: "button", id: "next", disabled: next === null, onclick: turn(() => this.cursors.push(next)) }, "Next")));
     this.drawTools();
@@ -365,7 +369,7 @@ class BatchPage {
 
   drawTools() {
     const size = this.selectsAll ? this.matching ?? 0 : this.selected.size;
-    const offersAll = size > 0 && !this.selectsAll && this.filter.status !== null && this.matching > size;
+    const offersAll = (size > 0 || !this.page.rows.length) && !this.selectsAll && this.filter.status !== null && this.matching > size;
     this.tools.hidden = !session.may("operate") || this.batch.collection !== "";
     keepingFocus(this.tools, () => replace(this.tools, h("span", { class: "dim", id: "selected", role: "status" }, `${number(size)} selected`),
       offersAll && h("button", { type: "button", class: "plain", id: "select-all", onclick: () => { this.selectsAll = true; this.drawRows(); } }, `Select all ${number(this.matching)}`),

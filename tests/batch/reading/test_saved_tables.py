@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import xlsxwriter
 
-from agentraft_ray import Step, StepContext
+from agentraft_ray import Step, StepContext, llm
 from agentraft_ray._cli.held_rows import MAX_HELD_CHARS, hold_rows
 from agentraft_ray._util.tables.base import Columns
 from agentraft_ray._util.tables.delimited import csv_line
@@ -24,6 +24,7 @@ from agentraft_ray._util.tables.files import file_at, read_table
 from agentraft_ray._values.cells import STANDARD, read_cell
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.calibration import read_cases
 from tests.batch.shop import batch_of, coordinator_of, tickets
 
@@ -92,6 +93,16 @@ async def test_other_encoding_stops_a_batch_before_its_first_row(tmp_path: Path)
     async with coordinator_of(Step("never", lambda _: pytest.fail("A row has run."))) as shop:
         with pytest.raises(InvalidConfig, match=r"in\.csv must be UTF-8 .* line 20,002"):
             await batch_of(shop, path).run()
+
+
+@pytest.mark.slow
+async def test_placeholder_matches_a_column_in_capitals(tmp_path: Path) -> None:
+    async with ModelServer(lambda _: Reply(text="Billing.")) as server:
+        sort = llm("Sort {text}", model="openai:m", base_url=server.base_url("openai"))
+        async with coordinator_of(Step("sort", sort)) as shop:
+            assert (await batch_of(shop, saved(tmp_path, "ID;TEXT\n1;Late\n")).run()).succeeded == 1
+            batch = batch_of(shop, saved(tmp_path, "id;TEXT;Text\n1;a;b\n"), name="two")
+            assert (await batch.run()).failed == 1
 
 
 def test_workbook_has_whole_numbers_and_no_empty_rows(tmp_path: Path) -> None:

@@ -179,6 +179,8 @@ async def test_stalled_batch_names_a_run_that_waits_for_its_service(
     assert (status.state, status.bottleneck) == ("running", "overload")
     assert "unavailable service in step 'sort'" in status.reason
     assert f"agentraft show {row.run_id}" in status.reason
+    assert f"(HTTP {code})" in status.reason
+    assert row.reason.startswith("The service at 127.0.0.1:")
     assert "private" not in status.redacted_reason
 
 
