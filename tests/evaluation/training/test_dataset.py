@@ -79,7 +79,7 @@ def test_gzip_is_read_and_truncated_gzip_is_rejected(tmp_path: Path) -> None:
     path.write_bytes(gzip.compress(path.read_bytes()))
     assert read_outputs(path)[0].case.request.output == OUTPUT
     path.write_bytes(path.read_bytes()[:-9])
-    with pytest.raises(InvalidConfig, match="complete gzip file"):
+    with pytest.raises(InvalidConfig, match="incomplete"):
         read_outputs(path)
 
 
