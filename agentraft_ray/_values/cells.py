@@ -95,8 +95,8 @@ class _Ambiguous(Exception):
 
 
 _BOOLEANS = {
-    **dict.fromkeys("true yes y 1 wahr ja vrai oui verdadero sí vero waar".split(), True),
-    **dict.fromkeys("false no n 0 falsch nein faux non falso onwaar nee".split(), False),
+    **dict.fromkeys("true t yes y on 1 wahr ja vrai oui verdadero sí vero waar".split(), True),
+    **dict.fromkeys("false f no n off 0 falsch nein faux non falso onwaar nee".split(), False),
 }
 _MONTH_NAMES = (
     "january february march april may june july august september october november december",

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._protocol.records import Question
-from agentraft_ray._values.cells import STANDARD, Cell, InvalidCell, read_cell
+from agentraft_ray._values.cells import STANDARD, AmbiguousCell, Cell, InvalidCell, read_cell
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.exact_json import exact_json
@@ -24,7 +24,7 @@ _MAX_DEPTH = 5  # It also ends recursive types.
 _FORMATS = {"date": "date", "date-time": "datetime", "time": "time", "decimal": "decimal"}
 
 # Only the reviewer can know whether a function without a return type has returned "4711" or 4711.
-_TEXT, _DATA, _NOTHING = "text or a reference", "a number or JSON", "nothing"
+_TEXT, _DATA, _NOTHING = "text", "number or JSON", "nothing"
 _UNTYPED_RESULT = {
     "type": "object",
     "properties": {
@@ -64,7 +64,9 @@ class AnswerFields:
         # The step validates JSON itself, and names a wrong part in its next question.
         is_json = shape.kind in ("record", "list") or str(cell.content).strip() == "null"
         if not self._is_typed or is_json:
-            return str(read_cell(cell.content, Shape("string")))
+            text = str(read_cell(cell.content, Shape("string")))
+            is_reference = self._is_untyped_result and text.strip().isdecimal()
+            return _untyped_result(text, _TEXT) if is_reference else text
         return self.text_of(read_cell(cell.content, shape, cell.notation, "the answer"))
 
     def text_of(self, value: Any) -> str:
@@ -148,7 +150,11 @@ def _untyped_result(text: str, kind: str) -> str:
             read_cell(text, Shape("object" if text[0] == "{" else "array"), name="result")
         )
     if kind == _DATA:
-        return json.dumps(read_cell(text, Shape("any number"), STANDARD, "result"))
+        try:
+            return json.dumps(read_cell(text, Shape("any number"), name="result"))
+        except AmbiguousCell as error:  # The field is text, so it has no notation to choose.
+            requirement = f"the number {error.requirement}"
+            raise InvalidCell(str(error), field="result", requirement=requirement) from None
     try:
         json.loads(text)
     except ValueError:

@@ -99,7 +99,10 @@ interviews = Pipeline([interview], "interviews")
 payments = Pipeline([pay], "payments")
 amounts = Pipeline([pay_amount], "amounts")
 orders = Pipeline([Step("read", read_order, needs_approval=True)], "orders")
-PIPELINES = {it: f"{__name__}:{it}" for it in ("interviews", "payments", "amounts", "orders")}
+receipts = Pipeline([Step("read", read_order)], "receipts")
+PIPELINES = {
+    it.name: f"{__name__}:{it.name}" for it in (interviews, payments, amounts, orders, receipts)
+}
 
 
 @pytest.fixture(autouse=True)
@@ -350,7 +353,7 @@ def run_batch(threaded: Threaded) -> dict[str | None, Any]:
 
     async def run() -> dict[str | None, Any]:
         store = threaded.server.services.client.store
-        async with wrap(Step("read", read_order), store=store) as coordinator:
+        async with wrap(receipts, store=store) as coordinator:
             rows = [{"id": f"order-{number}"} for number in range(3)]
             batch = coordinator.batch(rows, name="orders", goal="Read", id_column="id").aio
             await batch.run()
@@ -366,7 +369,7 @@ def next_row(page: Page, other_than: str = "") -> str:
 
 
 def test_audit_labels_only_rows_that_were_seen(page: Page, serve: Serve) -> None:
-    threaded = serve(drives=False)
+    threaded = serve(pipelines=PIPELINES)
     run_batch(threaded)
     audit = Audit(threaded.server.services.client, "orders")
     open_inbox(page, threaded)
@@ -377,7 +380,12 @@ def test_audit_labels_only_rows_that_were_seen(page: Page, serve: Serve) -> None
     first = next_row(page)
     press(page, "s")  # This skips an item in the inbox, so it must not be a label.
     enter(page, "total", "")
-    assert problems_on_saving(page) == {"total": "Enter a value."}
+    enter(page, "lines[0].quantity", "0")
+    assert problems_on_saving(page) == {
+        "total": "Enter a value.",
+        "lines[0].quantity": "This must be greater than 0.",
+    }
+    enter(page, "lines[0].quantity", "1")
     enter(page, "total", "12,50")
     page.click(f"{READY} [data-label=wrong]")
     page.wait_for_text("Go on without your correction?")

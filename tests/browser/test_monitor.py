@@ -13,6 +13,7 @@ from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.errors import OutputRejected
 from tests.browser.conftest import READY, SHOTS, Page, Threaded
 from tests.browser.measuring import busy_server, measure_responsiveness, wait_for_runs
+from tests.browser.test_entries import enter, problems_on_saving
 from tests.serve.served import BOSS, READER, TOKENS, gate
 
 RUNS = 10_000
@@ -165,17 +166,10 @@ def test_structured_answer_is_entered_in_form(page: Page, serve: Callable[..., T
     page.wait_for_text("Where to?")
     page.click(".wait .review")
     page.click(f"{READY} .item")
-    fill = (
-        "for (const [name, value] of Object.entries(arguments[0])) document.querySelector(`.item "
-        "[aria-label=${name}]`).value = value"
-    )
-    page.js(fill, {"street": "Main street 5", "copies": "", "express": "true"})
-    page.click(f"{READY} .answer")
-    page.wait_for_text("copies: Field required")
-    page.click(".wait .review")
-    page.click(f"{READY} .item")
-    page.screenshot("run-asking-for-parts")
-    page.js(fill, {"street": "Main street 5", "copies": "3", "express": "true"})
+    enter(page, "street", "Main street 5")
+    enter(page, "express", "Y")
+    assert problems_on_saving(page) == {"copies": "Enter a value."}
+    enter(page, "copies", "3")
     page.click(f"{READY} .answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"

@@ -294,7 +294,14 @@ class Order:
 def ask(ctx) -> str:
     return f"{ctx.ask('Amount?', schema=Decimal)} {ctx.ask('Order?', schema=Order)}"
 
+def transfer():
+    raise TimeoutError
+
+def pay(ctx) -> str:
+    return ctx.once("transfer", transfer)
+
 pipeline = Pipeline([Step("ask", ask)])
+payment = Pipeline([Step("pay", pay)], "payment")
 """
 
 
@@ -307,3 +314,13 @@ def test_typed_answers_are_read_in_their_type(agentraft: Agentraft, project: Pat
     agentraft("resume", run_id, code=3)
     agentraft("review", run_id, "answer", "--field", "count=17,0", "--field", "is_urgent=WAHR")
     assert "1234.50 Order(count=17, is_urgent=True)" in agentraft("resume", run_id).out
+
+
+def test_typed_reference_of_digits_stays_text(agentraft: Agentraft, project: Path) -> None:
+    (project / "amounts.py").write_text(AMOUNTS)
+    run_id = uuid.uuid4().hex
+    agentraft("run", "amounts:payment", "--goal", "Pay", "--id", run_id, code=3)
+    agentraft("review", run_id, "answer", "yes")
+    agentraft("resume", run_id, code=3)
+    agentraft("review", run_id, "answer", "4711")
+    assert "4711" in agentraft("resume", run_id).out

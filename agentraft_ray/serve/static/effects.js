@@ -14,7 +14,9 @@ export function effectsSoFar({ effects, effects_total: total }) {
     h("ol", { class: "actions" }, effects.map((one) => h("li", {},
       h("div", { class: "call-head" }, h("span", { class: "name" }, one.name), badge(one.status)),
       facts(one.arguments),
-      (one.error ?? one.result) !== null && h("div", { class: "dim" }, valueBox(one.error ?? one.result))))));
+      one.error !== null
+        ? h("details", { class: "dim" }, h("summary", {}, "Technical details"), valueBox(one.error))
+        : one.result !== null && h("div", { class: "dim" }, valueBox(one.result))))));
 }
 
 function nameOf({ kind, name }) {

@@ -3,7 +3,7 @@
 import { count, h, replace } from "./dom.js";
 
 // The lines of the question are its summary, the call, advice for developers and the answers.
-const partsOf = (question) => {
+export const partsOf = (question) => {
   const [summary, call, advice] = question.split("\n");
   return { summary, call: call.replace(/^Call: /, ""), advice };
 };

@@ -4,6 +4,7 @@ import { get, pathOf, pause, post, session } from "./api.js";
 import { ask, count, fieldName, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
 import { FORM_KEYS } from "./form.js";
+import { partsOf } from "./outcomes.js";
 import { causeBadge, CAUSES, ItemCard, titleOf } from "./review-item.js";
 import { keyButton, Stage } from "./stage.js";
 
@@ -28,9 +29,15 @@ export const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
 // The rows of a batch share their goal, so their input tells them apart.
 const subjectOf = ({ batch, text, goal }) => (batch ? text || goal : goal || text);
-const summaryOf = ({ wait, text, disputed, finding, ...entry }) => (wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "))) || `${wait.node || wait.step}: ${finding || wait.question || subjectOf({ ...entry, text })}`;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
+
+function summaryOf(entry) {
+  const { wait, text, disputed, finding } = entry;
+  if (wait.culprit) return `Has this happened? ${partsOf(wait.question).call}`;
+  const dispute = wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "));
+  return dispute || `${wait.node || wait.step}: ${finding || wait.question || subjectOf(entry)}`;
+}
 
 function outcomeOf({ kind, blame }, { missing }, needsApproval) {
   if (missing) return `your decision is noted. It needs ${count(missing, "more reviewer")} with the same decision.`;
