@@ -15,7 +15,7 @@ from agentraft_ray._protocol.command_types import Approve, Edit, Pick
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
-from agentraft_ray._values.cells import Cell
+from agentraft_ray._values.cells import STANDARD, Cell, InvalidCell, read_cell
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.exact_json import exact_json
@@ -186,6 +186,8 @@ class Offer:
 
 def _draft_of_invalid(value: Any, shape: Shape) -> bytes:
     """Return a draft with the parts of an entered value that a form can change, or b""."""
+    with contextlib.suppress(InvalidCell):  # JSON has decimals and dates only as text.
+        value = read_cell(value, shape, STANDARD)
     blank = shape.blank() if shape.parts else None
     if isinstance(blank, dict) and isinstance(value, dict):
         return Draft(blank | {key: value[key] for key in shape.parts if key in value}, ()).encode()

@@ -89,3 +89,29 @@ async def test_step_receives_the_entries_of_its_form() -> None:
                     await coordinator.resume(run_id)
                     found = received.get(run_id, "no answer")
                 assert found == expected, (kind, typed)
+
+
+class Total(BaseModel):
+    amount: Decimal = Field(gt=0)
+
+
+async def test_returned_value_of_a_failed_step_keeps_its_types() -> None:
+    def read(_: StepContext) -> Total:
+        raise ValueError("illegible")
+
+    async with served(drives=False) as server:
+        client = server.services.client
+        async with wrap(Step("read", read, max_retries=0), store=client.store) as coordinator:
+            await coordinator.run(Task("Read", id="r"))
+            body = {"typed": {"amount": "-12,50"}, "note": "From the paper"}
+            await server.client.post("/v1/runs/r/correct", json=body)
+            await coordinator.resume("r")
+            [wait] = await client.waits("r")
+            path = f"/v1/review/r/{wait.id}"
+            [problem] = (await server.client.get(path)).json()["problems"]
+            assert (problem["field"], problem["message"]) == (
+                "amount",
+                "This must be greater than 0.",
+            )
+            await server.client.post(path, json={"kind": "accept", "typed": {"amount": "12,50"}})
+            assert (await coordinator.resume("r")).output == Total(amount=Decimal("12.50"))
