@@ -154,6 +154,7 @@ class LoggedRuns:
         with self._lock:
             if self._store is None:
                 self._store = self._open_store()
+                self._store.use_cipher(self.cipher)  # The parts of a document read it themselves.
             return self._store
 
     def current(self, run_id: str, types: Sequence[Any]) -> RunOutputs:
