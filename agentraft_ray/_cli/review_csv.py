@@ -43,6 +43,7 @@ _LOSES_ITS_FORM = re.compile(
     r"(?=.*\d)(?=.*[%$€£¥(])[\d\s.,%$€£¥()-]+|\d{1,4}[-/]\d{1,4}|\d+ \d+/\d+"
     rf"|{_MONTH}[ -]\d{{1,4}}|\d{{1,2}}\.?[ -]{_MONTH}"
 )
+_THOUSANDS = re.compile(r"-?[1-9]\d{0,2}\.\d{3}")  # A German spreadsheet reads 1.234 as 1234.
 _MAX_RETYPED_CHARS = 40
 _MAX_CELL_UNITS = 32_000  # An Excel cell holds 32,767 UTF-16 code units.
 _MAX_PROBLEMS = 20
@@ -158,7 +159,9 @@ def _cells(item: ReviewItem) -> dict[str, str]:
 
 
 def _keep_as_text(output: str) -> str:
-    is_at_risk = len(output) <= _MAX_RETYPED_CHARS and _LOSES_ITS_FORM.fullmatch(output)
+    is_at_risk = len(output) <= _MAX_RETYPED_CHARS and (
+        _LOSES_ITS_FORM.fullmatch(output) or _THOUSANDS.fullmatch(output)
+    )
     return f"'{output}" if is_at_risk and escape_cell(output) == output else output
 
 
@@ -265,9 +268,10 @@ def _cell_text(cell: object) -> str:
 
 def _is_unchanged(saved: str, exported: str) -> bool:
     """Return True if a cell differs from the exported text only as spreadsheets change it."""
-    return saved.strip().splitlines() == exported.strip().splitlines() or is_retyped(
-        saved, exported
-    )
+    if saved.strip().splitlines() == exported.strip().splitlines():
+        return True
+    # Such a cell was exported as text, so 1234 in its place is an edit.
+    return is_retyped(saved, f"{exported}0" if _THOUSANDS.fullmatch(exported) else exported)
 
 
 def _without_stale_escape(text: str, exported: str) -> str:

@@ -110,7 +110,7 @@ async def test_row_says_that_approval_starts_the_step(tmp_path: Path) -> None:
         (True, "TRUE", "WAHR"),
         (100.0, "100", "100.0"),
         ("01234", "1234", "1234"),
-        (1.234, "1.234", "1234"),
+        (1.234, "'1.234", "'1.234"),
         (1234567890123456789, "1.23456789012346E+018", "1,23456789012346E+018"),
         (1e-7, "1.00E-07", "0,0000001"),
         ("10:30", "10:30:00 AM", "10:30:00"),
@@ -151,3 +151,8 @@ async def test_ambiguous_value_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match="two meanings"):
         await sheet.decide("accept", ";", value="1.234")
     assert await sheet.decide("accept", ";", value="1.234,50") == 1234.5
+
+
+async def test_thousandfold_output_is_an_edit(tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match="'output' cell"):
+        await Sheet(tmp_path, 1.234).decide("accept", output="1234")

@@ -26,6 +26,8 @@ from agentraft_ray._serving.settings import not_ready
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.verifier import CallableVerifier
+from tests.batch.shop import coordinator_of
 from tests.engine.test_manager_losses import until
 from tests.engine.test_unloading import wrapped
 
@@ -295,3 +297,22 @@ async def test_effect_is_noticed_before_its_row_ends(is_child: bool) -> None:
         await has_sent.wait()
 
     assert (await status_at_last_row(work, 101)).bottleneck == "effects"
+
+
+async def test_stalled_batch_names_its_open_breaker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._running.driver._SHORTAGE_S", 0.05)
+    seen: list[Any] = []
+    async with coordinator_of(
+        Step("sort", lambda _: "The row is done."),
+        verifier=CallableVerifier(lambda _: False),
+        failure_threshold=2,
+    ) as coordinator:
+        batch = coordinator.batch(list("abcdef"), name="b", max_concurrency=2).aio
+        running = asyncio.create_task(batch.run(progress=seen.append))
+        try:
+            await until(lambda: seen and seen[-1].reason)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+    assert seen[-1].bottleneck == "outage"
+    assert "the breaker of" in seen[-1].reason
