@@ -35,6 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture
 def meter() -> Iterator[Meter]:
+    stop_collecting()  # A server of an earlier test may have started a meter.
     yield collect()
     stop_collecting()
 

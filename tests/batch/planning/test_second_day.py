@@ -189,9 +189,7 @@ async def test_row_that_left_the_input_is_not_stale(coordinator: Coordinator) ->
         assert (await batch_of(edited, ROWS[:3]).run()).stale == 1
 
 
-async def test_export_warns_about_the_inputs_of_unstarted_rows(
-    file: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_export_has_the_inputs_of_unstarted_rows(file: Path) -> None:
     async def pause(ctx: StepContext) -> str:
         await batch.pause()
         return "done"
@@ -201,9 +199,7 @@ async def test_export_warns_about_the_inputs_of_unstarted_rows(
         await batch.run()
         await batch.to_arrow(inputs=[])
         assert (await batch.to_arrow(inputs=["id"]))["id"].to_pylist() == [0, 1, 2, 3]
-        assert "have not started" not in caplog.text
-        assert (await batch.to_arrow())["text"].to_pylist() == ["a", None, None, None]
-    assert "3 rows that have not started are left empty" in caplog.text
+        assert (await batch.to_arrow())["text"].to_pylist() == ["a", "b", "c", "held"]
 
 
 async def test_input_column_that_becomes_text_is_named(

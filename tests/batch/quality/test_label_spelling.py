@@ -56,7 +56,7 @@ async def test_spelling_of_a_class(returns: Any, output: Any, label: str, is_wro
     [
         (Kind, "fraud", "Scam"),
         (Literal["mW", "MW"], "mW", "mw"),
-        (dt.date, dt.date(2026, 1, 31), "31.1.26"),
+        (dt.date, dt.date(2026, 1, 31), "31.2.26"),
     ],
 )
 async def test_impossible_answer_is_quoted(returns: Any, output: Any, label: str) -> None:

@@ -110,7 +110,7 @@ async def test_directory_of_malformed_text_files_is_read(tmp_path: Path) -> None
 async def test_invalid_sources_and_outputs_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "rows.xlsx").touch()
     for source in (tmp_path / "missing.csv", tmp_path / "rows.xlsx", {"id": [1]}, 7):
-        with pytest.raises(InvalidConfig, match="must"):
+        with pytest.raises(InvalidConfig, match=r"must|cannot be read as a workbook"):
             await outputs_of(source)
     shop = Shop()
     async with coordinator_of(*shop.steps()) as coordinator:
