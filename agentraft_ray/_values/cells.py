@@ -111,7 +111,7 @@ _MONTHS = {
 _NUMBER = re.compile(
     r"""(?P<sign>[-+]?)
     (?P<whole>[1-9]\d{0,2}(?P<group>[., '])\d{3}(?:(?P=group)\d{3})*(?!e)|\d*)
-    (?:(?P<mark>[.,])(?P<fraction>\d*))?
+    (?:(?P<mark>[.,])(?P<fraction>\d+))?
     (?P<exponent>e[-+]?\d{1,4})?""",
     re.VERBOSE,
 )
