@@ -116,6 +116,7 @@ _NUMBER = re.compile(
     re.VERBOSE,
 )
 _AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+_UNIT = re.compile(r"([$€£¥₹%]|(?<![A-Za-z])[A-Z]{3}(?![A-Za-z]))")
 _TYPOGRAPHY = str.maketrans("\N{MINUS SIGN}\N{RIGHT SINGLE QUOTATION MARK}", "-'")
 _TIME = re.compile(r"(\d{1,2}):(\d\d)(?::(\d\d))? ?(am|pm|uhr)?")
 _TRAILING_TIME = re.compile(rf"(.+?),? ({_TIME.pattern})")
@@ -168,6 +169,8 @@ def read_cell(cell: Any, shape: Shape, notation: Notation = UNDECIDED, name: str
         # The type is text, and only its schema or its present value suggests a date.
         if shape.type.endswith("string"):
             return _as_text(cell)
+        if shape.kind == "number" and (unit := _find_unit(cell)):
+            requirement = f"only the number, without {unit}"
         raise _invalid(cell, requirement, name) from None
 
 
@@ -238,6 +241,18 @@ def _ambiguity(cell: str, shape: Shape, name: str) -> InvalidCell:
     requirement = requirement or f"written as {' or '.join(map(str, readings.values()))}"
     message = f"{name or 'the value'} {cell!r} has two meanings. It must be {requirement}."
     return AmbiguousCell(message, field=name, requirement=requirement, readings=readings)
+
+
+def _find_unit(cell: Any) -> str:
+    """Return the currency or percent sign beside a number, or "".
+
+    It is never dropped, because the field may be in another currency, in cents, or a fraction.
+    """
+    parts = _UNIT.split(cell) if isinstance(cell, str) else []
+    if len(parts) != 3 or not re.search(r"\d", cell):
+        return ""
+    before, unit, after = parts
+    return unit if _NUMBER.fullmatch(_normalize(before + after)) else ""
 
 
 def _normalize(text: str) -> str:

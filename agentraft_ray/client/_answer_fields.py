@@ -40,6 +40,7 @@ class AnswerFields:
 
     Attributes:
         schema: The JSON Schema of the fields, with the type names of `Shape` and no references.
+            A mapping or tuple has no inputs, and has the `jsonType` in which it is typed.
         draft: The empty answer.
     """
 
@@ -64,10 +65,16 @@ class AnswerFields:
         # The step validates JSON itself, and names a wrong part in its next question.
         is_json = shape.kind in ("record", "list") or str(cell.content).strip() == "null"
         if not self._is_typed or is_json:
-            text = str(read_cell(cell.content, Shape("string")))
-            is_reference = self._is_untyped_result and text.strip().isdecimal()
-            return _untyped_result(text, _TEXT) if is_reference else text
+            return str(self.text_of_given(str(read_cell(cell.content, Shape("string")))))
         return self.text_of(read_cell(cell.content, shape, cell.notation, "the answer"))
+
+    def text_of_given(self, value: Any) -> Any:
+        """Return the answer for a program's value. An untyped result of digits keeps its type."""
+        if self._is_untyped_result and type(value) is int:
+            return str(value)
+        if self._is_untyped_result and isinstance(value, str) and value.strip().isdecimal():
+            return _untyped_result(value, _TEXT)
+        return value
 
     def text_of(self, value: Any) -> str:
         """Return the answer for the `draft` with a person's entries, or raise InvalidCell."""
@@ -115,7 +122,7 @@ def _simplify(schema: Any, root: Schema, depth: int = 0) -> dict[str, Any]:
         case "array" if "prefixItems" not in own:
             own["items"] = _simplify(own.get("items"), root, depth)
         case "object" | "array":
-            return {"description": own.get("description", "")}
+            return {"description": own.get("description", ""), "jsonType": own["type"]}
     return own
 
 

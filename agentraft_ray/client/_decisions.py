@@ -368,6 +368,12 @@ def _with_answer_text(decision: Decision, wait: OpenWait) -> Decision:
     elif decision.value is ... and (decision.fields or wait.question.form):
         answer = AnswerFields(wait.question)
         text = answer.text_of(answer.draft.with_answers(decision.fields or {}))
+    elif (
+        wait.question.cause == "unknown_effect"
+        and decision.value is not ...
+        and not decision.fields
+    ):
+        text = AnswerFields(wait.question).text_of_given(decision.value)
     else:
         return decision
     return dataclasses.replace(decision, value=text, fields=None)

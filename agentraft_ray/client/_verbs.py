@@ -122,7 +122,7 @@ class DecisionVerbs(ABC):
     async def answer(
         self,
         run_id: str,
-        answer: str,
+        answer: str | int,
         *,
         question: str = "",
         effects: Sequence[str] = (),
@@ -134,7 +134,8 @@ class DecisionVerbs(ABC):
 
         Args:
             run_id: The id of the run.
-            answer: The answer.
+            answer: The answer. Only the lost result of an effect without a return type may be
+                an `int`, because digits in a string stay text there.
             question: The text or id of the question, if there are several.
             effects: For the answers "same" and "undone", the ids of the `WaitView.effects` that
                 they are about. They are required if the question lists several effects.

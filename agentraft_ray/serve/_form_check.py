@@ -11,7 +11,7 @@ from typing import Any
 
 from agentraft_ray._protocol.command_types import Approve, Edit
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._values.cells import AmbiguousCell, Cell, InvalidCell, NotationName
+from agentraft_ray._values.cells import AmbiguousCell, Cell, InvalidCell, NotationName, read_cell
 from agentraft_ray._values.disputes import Draft, Reading, path_text
 from agentraft_ray._values.json_schema import Schema
 from agentraft_ray._values.shapes import Shape
@@ -25,6 +25,10 @@ from agentraft_ray.serve._form import format_value, spell_out
 __all__ = ["FieldProblem", "FormCheck", "check_answer", "check_output", "place_problems"]
 
 _REQUIRED = "Enter a value."
+_JSON_EXAMPLES = {
+    "object": 'Enter names and values such as {"a": 1}.',
+    "array": "Enter a list such as [1, 2].",
+}
 # The keywords of JSON Schema, with the test that a number or a length must pass.
 _LIMITS: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "minimum": (lambda it, limit: it >= limit, "Enter at least {}."),
@@ -209,7 +213,7 @@ def _missing(
 def _beyond_limits(
     value: Any, schema: Schema, path: tuple[Any, ...] = ()
 ) -> Iterator[tuple[str, str]]:
-    """Yield the path and the message of each value that is too small or too large, or is blank."""
+    """Yield the path and the message of each value that is beyond a limit, blank or malformed."""
     if isinstance(value, dict):
         for name, part in value.items():
             inner = schema.get("properties", {}).get(name, {})
@@ -219,6 +223,11 @@ def _beyond_limits(
             yield from _beyond_limits(item, schema.get("items", {}), (*path, at))
     elif isinstance(value, str) and not value.strip() and schema.get("minLength") != 0:
         yield path_text(path), _REQUIRED
+    elif isinstance(value, str) and (json_type := schema.get("jsonType")):
+        try:
+            read_cell(value, Shape(json_type))
+        except InvalidCell:
+            yield path_text(path), _JSON_EXAMPLES[json_type]
     if isinstance(value, str | list | int | float | Decimal):
         size = len(value) if isinstance(value, str | list) else float(value)
         for keyword, (is_within, message) in _LIMITS.items():

@@ -32,6 +32,8 @@ class Booking(BaseModel):
     tree: Tree | None = None
 
 
+NO_MAPPING = 'Enter names and values such as {"a": 1}.'
+NO_LIST = "Enter a list such as [1, 2]."
 # The type, the entries of its form, and the value that the step receives or the form's problems.
 CASES: list[tuple[Any, dict[str, str], Any]] = [
     (bool, {"": "false"}, False),
@@ -64,6 +66,13 @@ CASES: list[tuple[Any, dict[str, str], Any]] = [
     (Annotated[list[int], Field(min_length=1)], {}, {"": "The number of rows must be at least 1."}),
     (Annotated[str, Field(max_length=2)], {"": "abc"}, {"": "Enter at most 2 characters."}),
     (int, {"": "1,500"}, {"": "Which do you mean?"}),
+    (float, {"": "12,50 €"}, {"": "Enter only the number, without €."}),
+    (Decimal, {"": "$1,200.00"}, {"": "Enter only the number, without $."}),
+    (int, {"": "EUR 12"}, {"": "Enter only the number, without EUR."}),
+    (float, {"": "twelve"}, {"": "Enter a number such as 1234.50."}),
+    (dict[str, float], {"": "12,50"}, {"": NO_MAPPING}),
+    (dict[str, float], {"": "[1]"}, {"": NO_MAPPING}),
+    (tuple[int, int], {"": "1,2"}, {"": NO_LIST}),
 ]
 
 
@@ -115,3 +124,25 @@ async def test_returned_value_of_a_failed_step_keeps_its_types() -> None:
             )
             await server.client.post(path, json={"kind": "accept", "typed": {"amount": "12,50"}})
             assert (await coordinator.resume("r")).output == Total(amount=Decimal("12.50"))
+
+
+async def test_untyped_result_keeps_its_kind_on_every_route() -> None:
+    async def transfer():  # type: ignore[no-untyped-def]
+        raise TimeoutError
+
+    async def pay(ctx: StepContext) -> str:
+        return repr(await ctx.once("transfer", transfer))
+
+    number = {"result": "120", "kind_of_result": "number or JSON"}
+    bodies = [({"value": "4711"}, "'4711'"), ({"typed": number}, "120"), ({"value": 120}, "120")]
+    async with served(drives=False, undo_s=0) as server:
+        client = server.services.client
+        for at, (body, expected) in enumerate(bodies):
+            async with wrap(Step("pay", pay), store=client.store) as coordinator:
+                await coordinator.run(Task("Pay", id=(run_id := str(at))))
+                await coordinator.answer(run_id, "yes")
+                await coordinator.resume(run_id)
+                [wait] = await client.waits(run_id)
+                path = f"/v1/review/{run_id}/{wait.id}"
+                await server.client.post(path, json={"kind": "answer", **body})
+                assert (await coordinator.resume(run_id)).output == expected, body

@@ -146,7 +146,7 @@ export class ItemCard {
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
       this.allows("reject") && keyButton("d", "Reject", () => this.decideWithoutForm("Reject", "reject", { remove_notes: removedFrom(this.notes) }), { class: "danger reject" }),
       !isExplained && answers,
-      this.allows("answer") && this.takesAnswer && [keyButton("e", "Type", () => this.form.edit()), keyButton("Ctrl+Enter", "Answer", () => this.saveForm("answer"), { class: "main answer" })],
+      this.allows("answer") && this.takesAnswer && [keyButton("e", "Edit", () => this.form.edit()), keyButton("Ctrl+Enter", "Answer", () => this.saveForm("answer"), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
       this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decideWithoutForm("Keep the accepted value", "accept", { candidate: this.accepted.id })),
       this.allows("accept") && keyButton("a", "Accept", () => this.accept(), { class: "main accept saves" }));

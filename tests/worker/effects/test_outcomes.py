@@ -281,3 +281,17 @@ async def test_blank_answer_is_not_taken_as_the_result_of_a_confirmed_effect() -
 
     result = await run_with_answers(coordinator_for(settle), "yes", " ", "T-17")
     assert (result.output, payments) == ("T-17", [120])
+
+
+@pytest.mark.parametrize(("answer", "expected"), [("4711", "4711"), ('"47"', "47"), (120, 120)])
+async def test_untyped_result_of_digits_keeps_its_type(answer: Any, expected: Any) -> None:
+    service = Service(pay=[TimeoutError()])
+
+    async def pay():  # type: ignore[no-untyped-def]
+        return await service("pay")
+
+    async def settle(ctx: StepContext) -> str:
+        return repr(await ctx.once("pay", pay))
+
+    result = await run_with_answers(coordinator_for(settle), "yes", answer)
+    assert (result.output, service.calls) == (repr(expected), ["pay"])
