@@ -11,12 +11,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, get_args
 
+from agentraft_ray._protocol.command_types import Edit
 from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._util.intervals import Proportion, excess_p_value
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.corrections import send_label
@@ -32,6 +34,7 @@ from agentraft_ray.batch._rows.right_answers import add_label, with_added
 from agentraft_ray.checkpoint._batches.right_answers import AnswerSource
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, read_experiments
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
+from agentraft_ray.checkpoint._log.edits import edit_json, typed_edit
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._review_inbox import claim_item
@@ -298,6 +301,8 @@ class Audit:
         try:
             sample, row = await self._row_to_label(run_id, labeller)
             entered = None if label else _encoded_value(value, fields, row)
+            if entered and self._grader.compiled:
+                _check_type(entered, row, self._grader.compiled)
             await self._label(sample, row, label, entered, labeller)
         finally:
             await claim_item(logs, f"label {run_id}", repr(labeller), release=True)
@@ -595,6 +600,25 @@ def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) 
     if fields:
         return encode_output(Draft(shown, (), Shape.decode(row.shape)).with_answers(fields))
     return entered_value(value, shown)
+
+
+def _check_type(value: bytes, row: AuditRow, compiled: CompiledPipeline) -> None:
+    """Raise InvalidConfig if a value fails its step's type, even if it corrects no result."""
+    plan = compiled.plan
+    index = plan.index_of(row.step) if row.step else plan.size - 1
+    shown = row.outputs[row.shown]
+    # A value of another kind, such as the number in a text, is compared by the step's key.
+    if index is None or type(decode_output(value)) is not type(decode_output(shown)):
+        return
+    declared = compiled.output_types[index % plan.width]
+
+    def find_problem(data: bytes) -> str:
+        edit = Edit("", "", text=edit_json(decode_output(data)), shown=shown)
+        return typed_edit(edit, declared, compiled.limits.max_payload_bytes).problem
+
+    # If the shown output fails too, the step may have had another type when the row ran.
+    if (problem := find_problem(value)) and not find_problem(shown):
+        raise InvalidConfig(f"run {row.run_id} was not labelled: {problem}")
 
 
 def _labelled_prefix(rows: list[AuditRow]) -> list[AuditRow]:

@@ -210,3 +210,14 @@ async def test_parsers_never_read_an_auditors_value() -> None:
         await audit.label(item.run_id, fields={"shop": "MILL"})
     await audit.label(item.run_id, fields={"euros": 150})
     assert ((await batch.rows())[0].output.euros, (await audit.estimate()).wrong) == (150, 1)
+
+
+@pytest.mark.parametrize("route", ["earlier step", "waiting", "expired"])
+async def test_invalid_value_is_rejected_even_if_it_corrects_no_result(route: str) -> None:
+    later = [Step("book", lambda _: "Booked.")] if route == "earlier step" else []
+    run_id = await (job := Job(*later, needs_approval=route == "waiting")).draw()
+    if route == "expired":
+        await delete_finished(job.coordinator.client.store)
+    with pytest.raises(InvalidConfig, match=r"total: .*greater than 0"):
+        await job.audit.label(run_id, fields={"total": "-1"})
+    assert len(await job.audit.unlabelled()) == 1
