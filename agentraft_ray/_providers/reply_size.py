@@ -51,7 +51,10 @@ async def read_limited(chunks: AsyncIterable[bytes]) -> bytes:
 
 def limit_httpx_response(response: Any) -> None:
     """Limit an unread response of httpx, all of whose reads pass through these two methods."""
-    if may_exceed_limit(response.headers) and "aiter_bytes" not in vars(response):
+    if hasattr(response, "agentraft_is_limited"):  # Both our client and the hook see it.
+        return
+    response.agentraft_is_limited = True
+    if may_exceed_limit(response.headers):
         response.aiter_bytes = partial(_async_chunks, response.aiter_bytes, response.aclose)
         response.iter_bytes = partial(_chunks, response.iter_bytes, response.close)
 
