@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 import click
 
 from agentraft_ray import __version__
-from agentraft_ray._cli.options import store_parameters
-from agentraft_ray._cli.output import EXIT_CODES, FAILED, OK, USAGE
+from agentraft_ray._cli.basics import EXIT_CODES, FAILED, OK, USAGE, store_parameters
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline, VerifierUnavailable
 
 __all__ = ["main"]

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from agentraft_ray._cli.basics import given_store_options, store_parameters
 from agentraft_ray._cli.output import Printer
 from agentraft_ray.checkpoint._log.inherited_decisions import DISCARDABLE
 from agentraft_ray.errors import InvalidConfig
@@ -59,14 +60,6 @@ Command = Callable[..., Any]
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 _READ_WAIT_S = 3.0
-_GIVEN = "agentraft.store_options"
-_STORE_OPTIONS = {
-    "store": ("URL", "A Redis or Valkey server, or 'embedded' for a local server (the default)."),
-    "directory": ("PATH", "The data directory of the embedded store (default .agentraft)."),
-    "prefix": ("TEXT", "The prefix of the store's keys (default agentraft)."),
-    "durability": ("LEVEL", "fsync (the default), replicated(n), memory or trust-server."),
-    "config": ("FILE", "A settings file to use instead of agentraft.toml."),
-}
 _SETTABLE = (
     "failure_threshold",
     "cooldown_seconds",
@@ -76,31 +69,6 @@ _SETTABLE = (
     "require_model",
     "keep_rejected",
 )
-
-
-def store_parameters(*, hidden: bool) -> list[click.Parameter]:
-    """Return the options that select the store. `given_store_options` returns their values."""
-
-    def keep(ctx: click.Context, option: click.Parameter, value: str | None) -> None:
-        if value is not None:
-            ctx.meta.setdefault(_GIVEN, {})[option.name] = value
-
-    return [
-        click.Option(
-            [f"--{name}"],
-            metavar=metavar,
-            help=text,
-            hidden=hidden,
-            callback=keep,
-            expose_value=False,
-        )
-        for name, (metavar, text) in _STORE_OPTIONS.items()
-    ]
-
-
-def given_store_options() -> dict[str, str]:
-    """Return the store's options from before and after the current command."""
-    return dict(click.get_current_context().meta.get(_GIVEN, {}))
 
 
 def store_suffix() -> str:

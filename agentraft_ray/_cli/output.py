@@ -13,6 +13,16 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from agentraft_ray._cli.basics import (
+    APPROVAL,
+    EXIT_CODES,
+    FAILED,
+    INTERRUPTED,
+    OK,
+    STOPPED,
+    SUSPENDED,
+    USAGE,
+)
 from agentraft_ray._protocol.records import abbreviate, waits_only_for_humans
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.terminal import table_text
@@ -43,25 +53,6 @@ __all__ = [
     "only_results_on_stdout",
     "worst",
 ]
-
-OK = 0
-FAILED = 1
-USAGE = 2
-APPROVAL = 3
-STOPPED = 4
-SUSPENDED = 5
-INTERRUPTED = 130
-
-EXIT_CODES = """\b
-Exit codes:
-  0    success
-  1    a run failed or was cancelled, or a check found a problem
-  2    invalid arguments or configuration
-  3    a run is waiting for an approval or an answer
-  4    an open breaker or an exhausted budget stopped a run
-  5    a run is waiting for a verifier or the store, and can be resumed
-  130  interrupted; the runs in progress were suspended
-"""
 
 _MAX_ARGUMENT_CHARS = 200
 _STOPPED_BY = frozenset({"CircuitBreakerOpen", "BudgetExhausted"})
