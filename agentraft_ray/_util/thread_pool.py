@@ -14,10 +14,11 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, ParamSpec, TypeVar
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from agentraft_ray._util.running_step import assigned, starts_shared_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
@@ -36,10 +37,7 @@ class _Job(NamedTuple):
     on_done: Callable[[Any, BaseException | None], None]
 
     def run(self) -> tuple[Any, BaseException | None]:
-        try:
-            return self.work(), None
-        except BaseException as error:  # noqa: BLE001 - passed to `on_done`
-            return None, error
+        return _outcome(self.work)
 
 
 class _Inbox(SimpleQueue[_Job | None]):
@@ -87,17 +85,19 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         # The idle threads and the time at which each became idle, oldest first.
         self._idle: OrderedDict[_Inbox, float] = OrderedDict()
         self._backlog: deque[_Job] = deque()
+        self._loop_calls = WeakValueDictionary[int, _LoopCalls]()
 
     async def run(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, with a copy of the caller's context variables.
 
         Cancellation does not stop a call that is already running.
         """
-        return await asyncio.wrap_future(
-            self.submit(
-                contextvars.copy_context().run, _call_for_loop, partial(fn, *args, **kwargs)
-            )
-        )
+        loop = asyncio.get_running_loop()
+        if (calls := self._loop_calls.get(id(loop))) is None:
+            calls = self._loop_calls[id(loop)] = _LoopCalls(self, loop)
+        work = partial(contextvars.copy_context().run, _call_for_loop, partial(fn, *args, **kwargs))
+        result: T = await calls.add(work)
+        return result
 
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -250,8 +250,81 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             next(iter(self._idle)).put(None)
 
 
+class _LoopCalls:
+    """The calls that one event loop makes in a pool. Only calls in progress keep it alive.
+
+    Waking a thread for each call makes them all contend for the GIL. Instead, one thread takes call
+    after call. While calls wait, another thread is always on its way, in case a call blocks.
+    """
+
+    def __init__(self, pool: ThreadPool, loop: asyncio.AbstractEventLoop) -> None:
+        self._pool = pool
+        self._loop = loop
+        self._waiting: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
+        self._ended: deque[tuple[asyncio.Future[Any], Any, BaseException | None]] = deque()
+        # Each flag is cleared before its queue is read, and tested after that queue is extended.
+        self._has_spare = self._is_reporting = False
+
+    def add(self, work: Callable[[], Any]) -> asyncio.Future[Any]:
+        future = self._loop.create_future()
+        self._waiting.append((work, future))
+        self._start_spare()
+        return future
+
+    def _start_spare(self) -> None:
+        if self._waiting and not self._has_spare:
+            self._has_spare = True
+            try:
+                self._pool.start(self._work, self._on_spare_done)
+            except RuntimeError as error:
+                self._on_spare_done(None, error)
+
+    def _on_spare_done(self, _: object, error: BaseException | None) -> None:
+        if error is not None:  # No thread could be started.
+            self._has_spare = False
+            while (call := self._take()) is not None:
+                self._report(call[1], None, copy(error))
+
+    def _take(self) -> tuple[Callable[[], Any], asyncio.Future[Any]] | None:
+        try:
+            return self._waiting.popleft()
+        except IndexError:
+            return None
+
+    def _work(self) -> None:
+        self._has_spare = False
+        while (call := self._take()) is not None:
+            work, future = call
+            if not future.cancelled():
+                self._start_spare()
+                self._report(future, *_outcome(work))
+
+    def _report(
+        self, future: asyncio.Future[Any], result: Any, error: BaseException | None
+    ) -> None:
+        self._ended.append((future, result, error))
+        if not self._is_reporting:
+            self._is_reporting = True
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._resolve_ended)
+
+    def _resolve_ended(self) -> None:
+        self._is_reporting = False
+        while self._ended:
+            _resolve(*self._ended.popleft())
+
+
+def _outcome(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
+    try:
+        return work(), None
+    except BaseException as error:  # noqa: BLE001 - the caller receives it
+        return None, error
+
+
 def _resolve(
-    future: concurrent.futures.Future[Any], result: Any, error: BaseException | None
+    future: concurrent.futures.Future[Any] | asyncio.Future[Any],
+    result: Any,
+    error: BaseException | None,
 ) -> None:
     if future.cancelled():
         return
