@@ -68,7 +68,7 @@ _PROBLEMS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelUsage:
     """The token usage of one model call.
 
