@@ -238,12 +238,14 @@ class GroupCommit:
             raise reply
         return reply
 
-    async def submit_all(self, write: Write) -> list[Reply]:
+    async def submit_all(self, write: Write, before: Write | None = None) -> list[Reply]:
         """Send all items of a write, and return the reply or error for each.
 
+        `before` is sent ahead of them, and has its replies in its future when this returns.
         For backpressure, the call first waits for queue capacity. A write that exceeds the whole
         capacity is sent when the queue is empty.
         """
+        writes = (write,) if before is None else (before, write)
         count = len(write.items)
         if self._capacity_lock.locked() or self._is_full(count):
             # First come, first served, so that small writes do not delay a large one forever.
@@ -253,11 +255,15 @@ class GroupCommit:
                     await self._freed.wait()
         self._queued_appends += count
         try:
-            write.queued_at = time.monotonic()
-            self._queue.append(write)
+            for queued in writes:
+                queued.queued_at = time.monotonic()
+            self._queue += writes
             self._wake()
-            return await write.future
+            for queued in writes:
+                await queued.future
+            return write.future.result()
         finally:
+            write.future.cancel()  # The caller may have been cancelled while it awaited `before`.
             self._queued_appends -= count
             self._freed.set()
 

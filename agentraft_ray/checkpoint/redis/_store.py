@@ -550,9 +550,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             if new.retention is not None and new.retention.holders
         }
         if retained and not state.connections.is_cluster:  # Both writes share one round trip.
-            return (
-                await asyncio.gather(self.schedule_sweeps(retained), state.writer.submit_all(write))
-            )[1]
+            sweeps = self._sweeps_write(retained)
+            replies = await state.writer.submit_all(write, before=sweeps)
+            self._check_sweeps_reply(_raise_if_error(sweeps.future.result()[0]))
+            return replies
         await self.schedule_sweeps(retained)
         return await state.writer.submit_all(write)
 
@@ -1288,17 +1289,19 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
         """Durably set the seconds after which each name is due. None removes the name."""
-        if not delays_s:
-            return
+        if delays_s:
+            state = await self._calls.loop_state()
+            self._check_sweeps_reply(await state.writer.submit(self._sweeps_write(delays_s)))
+
+    def _sweeps_write(self, delays_s: Mapping[str, float | None]) -> Write:
         flat = [
             part
             for name, delay_s in delays_s.items()
             for part in (name.encode(), b"" if delay_s is None else b"%d" % (delay_s * 1000))
         ]
-        state = await self._calls.loop_state()
-        reply = await state.writer.submit(
-            one_write(Op.SCHEDULE, "runs", frame_list(flat), (self.keys.sweeps,))
-        )
+        return one_write(Op.SCHEDULE, "runs", frame_list(flat), (self.keys.sweeps,))
+
+    def _check_sweeps_reply(self, reply: Any) -> None:
         if isinstance(reply, list):
             raise rejection_error("the schedule of sweeps", reply, self._calls.shown_url)
 
