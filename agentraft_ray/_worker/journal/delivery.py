@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from itertools import takewhile
 
 from agentraft_ray._protocol.messages import ReplayEntry
+from agentraft_ray._util.iterations import after_iterations
 
 __all__ = ["IDLE_TICK_S", "DeliveryOrder"]
 
@@ -84,7 +85,7 @@ class DeliveryOrder:
         try:
             yield
         finally:
-            self._release(_SETTLE_ITERATIONS)
+            self._release_when_settled()
 
     def is_overtaken(self, path: bytes) -> bool:
         """Return True if later outcomes may have been delivered before the outcome at `path`."""
@@ -139,7 +140,7 @@ class DeliveryOrder:
         if not self._has_started:
             self._has_started = True
             self._holds += 1
-            self._release(_SETTLE_ITERATIONS)
+            self._release_when_settled()
         while not self._holds and not self._is_closed:
             turn = self._next()
             if turn is None:
@@ -150,7 +151,7 @@ class DeliveryOrder:
                 turn.set_result(None)
                 self._stop_timer()
                 self._holds += 1
-                self._release(_SETTLE_ITERATIONS)
+                self._release_when_settled()
 
     def _next(self) -> asyncio.Future[None] | None:
         if self._skipped:
@@ -166,12 +167,13 @@ class DeliveryOrder:
     def _is_replay_paused(self) -> bool:
         return self._has_diverged and self._overtaking > 0
 
-    def _release(self, iterations: int) -> None:
-        if iterations and not self._is_closed:
-            asyncio.get_running_loop().call_soon(self._release, iterations - 1)
-        else:
-            self._holds -= 1
-            self._advance()
+    def _release_when_settled(self) -> None:
+        if not self._is_closed:
+            after_iterations(_SETTLE_ITERATIONS, self._release)
+
+    def _release(self) -> None:
+        self._holds -= 1
+        self._advance()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
