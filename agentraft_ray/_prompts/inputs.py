@@ -10,7 +10,6 @@ import enum
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Set
-from functools import cache
 from typing import Any
 
 from agentraft_ray._providers.attachments import ANY_MODEL
@@ -65,11 +64,14 @@ def with_decoded_media(parts: Iterable[Any], ctx: StepContext, template: str = "
 
     A file is attached if it is a whole part or a whole value of the step, or is in the template.
     """
+    found: list[File] | None = None
 
-    @cache
     def values() -> list[File]:
-        given = [ctx.task.goal, ctx.task.inputs, dict(ctx.outputs)]
-        return [*encoded_files_in(given), *files_in(given)]
+        nonlocal found
+        if found is None:
+            given = [ctx.task.goal, ctx.task.inputs, dict(ctx.outputs)]
+            found = [*encoded_files_in(given), *files_in(given)]
+        return found
 
     def is_attached(file: File) -> bool:
         if file in split_encoded(template) or file in values():

@@ -76,11 +76,9 @@ def render(template: str, ctx: StepContext, *, needs_input: bool = True) -> list
     for found in PLACEHOLDER.finditer(template):
         parts.append(template[end : found.start()])
         end = found.end()
-        value = (
-            found[0][1:]
-            if found["escape"]
-            else decode_output(encode_output(value_of(found["name"], ctx.task, ctx.outputs)))
-        )
+        value = found[0][1:] if found["escape"] else value_of(found["name"], ctx.task, ctx.outputs)
+        if type(value) is not str:
+            value = decode_output(encode_output(value))
         if not found["escape"]:
             values[found[0]] = value
         if isinstance(value, FILE_TYPES):

@@ -128,7 +128,7 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
         send = partial(_send, client, connections, timeout_s=config.limits.call_timeout_s)
         reply = await send(config, system, user)
         if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
-            probe = partial(_probe, partial(send, replace(config, is_probe=True)))
+            probe = partial(_probe, partial(send, config.as_probe))
             reply = await detect_truncation(config, system, user, reply, probe) or reply
         return reply
 

@@ -5,6 +5,7 @@ The list of providers is in `registry.py`.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -140,6 +141,11 @@ class ProviderConfig:
         options = json.loads(self.options_json)
         options.pop("stream", None)
         return options
+
+    @cached_property
+    def as_probe(self) -> ProviderConfig:
+        """The settings of a request that only learns a prompt's token count."""
+        return dataclasses.replace(self, is_probe=True)
 
     @cached_property
     def is_streamed(self) -> bool:

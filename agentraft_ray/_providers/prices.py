@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, lru_cache
 from types import MappingProxyType
 from typing import Any
 
@@ -232,6 +232,9 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         if count
     ]
     model = model.removeprefix("models/")
+    seller = _seller(usage)
+    if not _is_listed(catalogue, model, **seller):
+        return None
     try:
         used = catalogue.Usage(
             input_tokens=usage.input_tokens,
@@ -240,7 +243,7 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
             cache_write_tokens=usage.cache_write_tokens,
             **{unit: count for unit, _, count in extras},
         )
-        found = catalogue.calc_price(used, model, price_context=context or None, **_seller(usage))
+        found = catalogue.calc_price(used, model, price_context=context or None, **seller)
     except (LookupError, ValueError):
         return None
     share = 1.0
@@ -255,6 +258,16 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         return None
     # The catalogue returns 0 for a model without a price.
     return share * float(found.total_price) or None
+
+
+@lru_cache(maxsize=1024)
+def _is_listed(catalogue: Any, model: str, **seller: str) -> bool:
+    """Return whether the catalogue knows a model. It caches only the lookups that succeed."""
+    try:
+        catalogue.calc_price(catalogue.Usage(input_tokens=1), model, **seller)
+    except (LookupError, ValueError) as error:
+        return not isinstance(error, LookupError)
+    return True
 
 
 def _seller(usage: ModelUsage) -> dict[str, str]:

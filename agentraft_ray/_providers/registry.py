@@ -10,6 +10,7 @@ import re
 from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.models import FileLimits, Mechanism, ModelTraits, Thinking
@@ -318,6 +319,7 @@ def split_model(model: str) -> tuple[str, str]:
     return (provider, name) if provider in STEP_PROVIDERS and name else ("", model)
 
 
+@lru_cache(maxsize=1024)
 def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
     """Return the request options for a model.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 from agentraft_ray._util.copies import changed
@@ -43,6 +44,7 @@ _UNNAMED_PANEL = re.compile(r"(?<![^+:(])all-of(?![^+)])")
 _COUNT = re.compile(r"(?<![^+:(])\d+ of \d+(?![^+)])")
 
 
+@lru_cache(maxsize=1024)
 def plain_name(verifier: str) -> str:
     """Return the name of a verdict's verifier for a reader, without the way it was composed.
 
@@ -171,6 +173,8 @@ def _showing(verdict: VerificationResult, shown: list[VerificationResult]) -> Ve
 def _join_distinct(separator: str, texts: Iterable[str | None]) -> str:
     """Join distinct texts. Long texts are shortened, so that the log's limit hides no other."""
     parts = {text: text for text in texts if text}
+    if len(whole := separator.join(parts)) <= MAX_HINT_CHARS:
+        return whole
     room = MAX_HINT_CHARS - len(separator) * (len(parts) - 1)
     for done, text in enumerate(sorted(parts, key=len)):
         share = room // (len(parts) - done)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Any
 
-from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.blocking import is_async, maybe_await, user_threads
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult
@@ -25,6 +25,7 @@ class NamedCall:
     def __init__(self, fn: Callable[..., Any], name: str) -> None:
         self._fn = fn
         self._name = name
+        self._is_async = is_async(fn)
         self.parameters = Parameters.of(fn, f"check {name!r}")
         if not self.parameters.names:
             raise InvalidConfig(
@@ -57,9 +58,10 @@ class NamedCall:
             )
 
     async def _call(self, request: VerifyInput) -> Any:
-        if is_async(self._fn):  # Reading an earlier output may block.
-            return await self._fn(**await in_thread(self._arguments, request))
-        return await in_thread(lambda: self._fn(**self._arguments(request)))
+        if self._is_async:  # Reading an earlier output may block.
+            return await self._fn(**await user_threads.run(self._arguments, request))
+        answer = await user_threads.run(lambda: self._fn(**self._arguments(request)))
+        return await maybe_await(answer)
 
     def _arguments(self, request: VerifyInput) -> dict[str, Any]:
         history = vars(request)["history"]
