@@ -53,6 +53,7 @@ from agentraft_ray._protocol.messages import (
     Verify,
 )
 from agentraft_ray._protocol.records import (
+    CallRecorded,
     RunFinished,
     RunParked,
     StepCommitted,
@@ -196,7 +197,10 @@ class ActiveRun:
         for record in ready.decided:
             if counter is not None:
                 counter.note(self.state, record)
-            if type(record) is StepCommitted:
+            if type(record) is CallRecorded:
+                self.outputs.keep_call(position, ready.records[position - ready.index])
+            elif type(record) is StepCommitted:
+                self.outputs.forget_calls()
                 commits += 1
                 data = record.output.data
                 if data is None:
@@ -207,6 +211,7 @@ class ActiveRun:
                 if data is not None:
                     self.outputs.keep(record.certificate.step, position, data)
             elif type(record) is RunFinished or type(record) is RunParked:
+                self.outputs.forget_calls()
                 if not self.state.task.node:  # The run of its graph reports the cause.
                     _log_end(self.run_id, record)
                 if (hook := self.hosted.on_first_success) is not None and _is_clean_success(

@@ -9,7 +9,7 @@ import asyncio
 import dataclasses
 import time
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, NamedTuple, cast
 
@@ -339,9 +339,17 @@ class CallReader:
     """A reader of one run's call records.
 
     Its methods raise LogCorrupted if a record or blob is missing, and may raise StoreError.
+    `recent` has stored records that the store has acknowledged, by log position.
     """
 
-    def __init__(self, store: RunStore, cipher: Cipher, run_id: str) -> None:
+    def __init__(
+        self,
+        store: RunStore,
+        cipher: Cipher,
+        run_id: str,
+        recent: Mapping[int, bytes] | None = None,
+    ) -> None:
+        self._recent = recent or {}
         self._store = store
         self._cipher = cipher
         self._run_id = run_id
@@ -498,17 +506,25 @@ class CallReader:
                 for log_position in positions[len(records) : len(records) + _MAX_READ_RECORDS]
                 if log_position < start + _MAX_READ_RECORDS
             ]
-            stored = await self._store.read(self._run_id, start, wanted[-1] - start + 1)
+            stored = await self._read(wanted)
             for position in wanted:
-                if position - start >= len(stored):
+                if position not in stored:
                     raise self._missing(position)
                 record = decode_record(
-                    self._cipher.decrypt(self._run_id, position, stored[position - start])
+                    self._cipher.decrypt(self._run_id, position, stored[position])
                 )
                 if not isinstance(record, CallRecorded):
                     raise self._missing(position)
                 records.append(await self._with_blobs(record, position))
         return records
+
+    async def _read(self, positions: Sequence[int]) -> dict[int, bytes]:
+        """Return the stored records at nearby positions, and perhaps those between them."""
+        if all(map(self._recent.__contains__, positions)):
+            return {position: self._recent[position] for position in positions}
+        start = positions[0]
+        stored = await self._store.read(self._run_id, start, positions[-1] - start + 1)
+        return dict(enumerate(stored, start))
 
     async def _with_blobs(self, record: CallRecorded, position: int) -> CallRecorded:
         loaded = {}
