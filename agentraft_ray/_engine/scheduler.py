@@ -71,8 +71,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipe
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
-from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
-from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
+from agentraft_ray.checkpoint._log.outputs import History, RunOutputs
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -84,6 +83,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunStore,
 )
 from agentraft_ray.errors import OutputMismatch, StoreError
+from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
@@ -150,9 +150,7 @@ class ActiveRun:
         self.batch = batch_of(state.run_id)
         self.hosted = hosted
         self.state = state
-        self.task = task_copy(
-            state.task, RunBlobs(store, cipher, state.run_id).keeper()
-        )  # a copy for the rules that the scheduler runs inline
+        self.task: Task | None = None  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.machine.sources = hosted.sources
         self.machine.code = hosted.compiled.reached_code
@@ -382,6 +380,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         except OutputMismatch as error:
             return hosted.validate_verdict(type_mismatch_verdict(error))
         history = History(run.outputs, step, {})
+        run.task = run.task or run.outputs.task()
         request = VerifyInput(
             run.task,
             hosted.steps[step],

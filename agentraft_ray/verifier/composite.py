@@ -420,6 +420,9 @@ class StepVerifier(CombinedVerifier):
     def _parts(self) -> Sequence[Verifier]:
         return self._both
 
+    def _is_instant(self) -> bool:
+        return all(part._is_instant() for part in self._both)
+
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Run the pipeline's verifier and the step's verifier, and merge the verdicts."""
