@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 from types import ModuleType
@@ -57,6 +58,10 @@ class SdkClient:
             self._sdk._custom_headers = {}
         self._usage_fields = self.usage_fields
         self._timeout_class = package.Timeout
+        self._base_url = str(self._sdk.base_url).rstrip("/")
+        # This is httpx or httpx2, depending on the SDK's version.
+        library = type(self._sdk.base_url).__module__.partition(".")[0]
+        self._response_class = importlib.import_module(library).Response
         is_azure = "api-version" in parameters and self._sdk.api_key
         self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
 
@@ -107,11 +112,15 @@ class SdkClient:
             "headers": self._headers | body.pop("extra_headers", {}),
         }
         try:
-            content: bytes = await self._sdk.post(path, body=body, cast_to=bytes, options=options)
+            # With an absolute URL and its HTTP library's own class, the SDK converts neither.
+            response = await self._sdk.post(
+                self._base_url + path, body=body, cast_to=self._response_class, options=options
+            )
         except Exception as error:
             if isinstance(error.__cause__, ReplyTooLarge):  # The SDK calls it a connection error.
                 raise error.__cause__ from None
             raise
+        content: bytes = response.content
         return content
 
     def sdk(self) -> Any:
