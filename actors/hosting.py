@@ -318,10 +318,9 @@ class LoggedOutputs:
         data = None if self._cached is None else self._cached.get(step)
         return self._read().data(step) if data is None else data
 
-    @property
-    def calls(self) -> CallReader:
-        """A reader for the calls recorded in the run's log."""
-        return CallReader(self._runs.store, self._runs.cipher, self._run_id)
+    def calls(self, known: Mapping[int, bytes] | None = None) -> CallReader:
+        """Return a reader for the run's calls. `known` has stored records by log position."""
+        return CallReader(self._runs.store, self._runs.cipher, self._run_id, known)
 
     def task(self) -> TaskRecord:
         """Read the task of the run from the store."""

@@ -156,7 +156,15 @@ class RemoteExecutor:
         task, parents, caching = self._inputs(run, command.step, self._verifiers)
         self._verifiers.send(
             VerdictRequest(
-                ticket, run.hosted.identity, run.run_id, command, task, parents, trace, caching
+                ticket=ticket,
+                definition=run.hosted.identity,
+                run_id=run.run_id,
+                command=command,
+                task=task,
+                parents=parents,
+                trace=trace,
+                caching=caching,
+                calls=run.outputs.cached_calls(command.trace),
             )
         )
 

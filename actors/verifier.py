@@ -116,11 +116,10 @@ class VerifierActor(RequestActor):
         if request.cached is not None:
             # Once committed, this output is a parent in the run's next request.
             request.cached.add(output.digest, data)
-        calls = (
-            await self._with_timeout(outputs.calls.trace(command.trace), len(command.trace))
-            if command.trace
-            else ()
-        )
+        calls: tuple[TracedCall, ...] = ()
+        if command.trace:
+            reading = outputs.calls(message.calls).trace(command.trace)
+            calls = await self._with_timeout(reading, len(command.trace))
         make = partial(
             _input,
             message,

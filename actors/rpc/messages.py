@@ -120,7 +120,12 @@ class StepRequest(_Request[RunStep], frozen=True):
 
 
 class VerdictRequest(_Request[Verify], frozen=True):
-    """A request to verify an output."""
+    """A request to verify an output.
+
+    `calls` has the stored records of the step's calls by log position, if the sender has them.
+    """
+
+    calls: dict[int, bytes] = {}
 
 
 class Answered(_Message, frozen=True, tag=1):

@@ -28,7 +28,7 @@ from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 
 __all__ = ["ActorCalls", "ClientSession", "ServerSessions"]
 
-VERSION = 10
+VERSION = 11
 """The version of the message format. An actor rejects sessions of another version."""
 
 EXPIRY_TICKS = 15

@@ -177,6 +177,17 @@ class ActiveRun:
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
 
+    def _keep_output(
+        self, record: StepCommitted, position: int, blobs: Iterable[tuple[bytes, bytes]]
+    ) -> None:
+        """Cache a committed output in place of the calls that its verifier has needed."""
+        self.outputs.forget_calls()
+        data = record.output.data
+        if data is None:
+            data = next((blob for digest, blob in blobs if digest == record.output.digest), None)
+        if data is not None:
+            self.outputs.keep(record.certificate.step, position, data)
+
     def on_appended(self, answer: AppendAnswer) -> tuple[Sequence[AnyCommand], int]:
         """Process the store's confirmation of a write.
 
@@ -198,16 +209,8 @@ class ActiveRun:
             if type(record) is CallRecorded:
                 self.outputs.keep_call(position, ready.records[position - ready.index])
             elif type(record) is StepCommitted:
-                self.outputs.forget_calls()
                 commits += 1
-                data = record.output.data
-                if data is None:
-                    data = next(
-                        (blob for digest, blob in ready.blobs if digest == record.output.digest),
-                        None,
-                    )
-                if data is not None:
-                    self.outputs.keep(record.certificate.step, position, data)
+                self._keep_output(record, position, ready.blobs)
             elif type(record) is RunFinished or type(record) is RunParked:
                 self.outputs.forget_calls()
                 if not self.state.task.node:  # The run of its graph reports the cause.
