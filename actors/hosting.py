@@ -38,8 +38,7 @@ from agentraft_ray._worker.step_runner import Job, TaskPool
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
-from agentraft_ray.actors.controller.client import changed_sources
-from agentraft_ray.actors.definitions import load_compiled
+from agentraft_ray.actors.definitions import changed_sources, load_compiled
 from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest

@@ -15,6 +15,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.garbage import collect_rarely
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.rpc.names import NAMESPACE
@@ -23,8 +24,8 @@ from agentraft_ray.errors import InvalidConfig
 __all__ = ["check", "create", "environment_at", "join_shares", "split"]
 
 
-def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
-    """Build the class given to Ray, which forwards public async calls to `actor_class`.
+def facade(path: str, *, has_own_loop: bool) -> type[Any]:
+    """Build the class given to Ray, which forwards public async calls to the class at `path`.
 
     Ray wraps every method of an actor class for tracing, including private ones, which would slow
     down an actor's calls to itself. With `has_own_loop`, all calls except control calls run on an
@@ -33,12 +34,15 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
     """
 
     def init(self: Any, fetch: Callable[[], tuple[Any, ...]]) -> None:
+        collect_rarely()  # Imports create many objects, and hardly any garbage.
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
         if self.own_loop is not None:
             self.own_loop.call(_lower_priority)
+        create_actor = import_object(path)
         args, observing = fetch()
-        self.actor = actor_class(*args, observing=observing)
+        self.actor = create_actor(*args, observing=observing)
 
+    actor_class = import_object(path)
     public = [
         name
         for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction)
@@ -133,7 +137,7 @@ _MAX_WORK_CALLS = 10_000  # The actors limit their own concurrency.
 
 @cache
 def _remote(role: str) -> Any:
-    actor_class = facade(import_object(CLASSES[role]), has_own_loop=role in _USER_CODE_ROLES)
+    actor_class = facade(CLASSES[role], has_own_loop=role in _USER_CODE_ROLES)
     return ray.remote(concurrency_groups={"control": _MAX_CONTROL_CALLS})(actor_class)
 
 

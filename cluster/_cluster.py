@@ -22,10 +22,10 @@ from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors import options
 from agentraft_ray.actors.checkpoint_store import ClusterStore
-from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
+from agentraft_ray.actors.controller.client import call_controller, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
-from agentraft_ray.actors.definitions import build_definition, load_compiled
+from agentraft_ray.actors.definitions import build_definition, changed_sources, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._encryption import cipher_from_key

@@ -78,6 +78,10 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     # At Ray's default niceness of 15, the store's server and all other programs would preempt a
     # coordinator.
     os.environ.setdefault("RAY_worker_niceness", "0")
+    # By default, Ray starts only one process per CPU at a time, and a deployment has six.
+    os.environ.setdefault(
+        "RAY_worker_maximum_startup_concurrency", str(max(6, os.cpu_count() or 1))
+    )
     ensure_private_token()
     with on_loopback():
         ray.init(

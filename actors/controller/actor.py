@@ -76,12 +76,15 @@ class ControllerActor(ControlledActor):
         self._lease = deployment_lease(shared.cluster)
         ttl_s = shared.limits.lease_ttl_s
         renew = partial(self._store.renew_lease, self._lease, ttl_s)
+        self._has_reconciled = asyncio.Event()
         self._loops = [
-            asyncio.create_task(repeat(work, every_s=every_s, name=name, retry_on=Exception))
-            for work, every_s, name in (
-                (self._reconcile, _ROUND_S, "reconcile the pools"),
-                (self._exchange, _POLL_S * 2, "update the coordinators"),
-                (renew, ttl_s / 4, "renew the deployment's lease"),
+            asyncio.create_task(
+                repeat(work, every_s=every_s, name=name, retry_on=Exception, wake=wake)
+            )
+            for work, every_s, name, wake in (
+                (self._reconcile, _ROUND_S, "reconcile the pools", self._reconciler.has_news),
+                (self._exchange, _POLL_S * 2, "update the coordinators", self._has_reconciled),
+                (renew, ttl_s / 4, "renew the deployment's lease", None),
             )
         ]
 
@@ -109,7 +112,7 @@ class ControllerActor(ControlledActor):
             )
             and all(map(self._is_current, self._pools["coordinator"].ready))
         ):
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_S / 5)
 
     async def changed_sources(self, sources: dict[str, str], are_required: bool) -> list[str]:
         """Return the modules whose digests differ from the deployment's code.
@@ -201,6 +204,7 @@ class ControllerActor(ControlledActor):
             self._no_backlog_at_s = time.monotonic()
         self._reconciler.is_idle = not totals["active"]
         await self._reconciler.reconcile()
+        self._has_reconciled.set()
         # Nothing is committed while workers occupy the CPUs that a verifier is waiting for.
         is_stalled = time.monotonic() - self._no_backlog_at_s > _STALL_S
         if is_stalled and verifiers.is_starved and verifiers.spec.options:

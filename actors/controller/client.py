@@ -7,13 +7,11 @@ from typing import Any
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.retries import retry
-from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.actors.definitions import sources_of
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 
-__all__ = ["call_blocking", "call_controller", "changed_sources", "compare_sources"]
+__all__ = ["call_blocking", "call_controller", "compare_sources"]
 
 _TIMEOUT_S = 120.0
 
@@ -38,11 +36,6 @@ def call_blocking(
         ray_peer(names.controller(deployment)), method, *args, timeout_s=timeout_s
     )
     return runtime_threads.submit(asyncio.run, call).result()
-
-
-async def changed_sources(controller: Peer, compiled: CompiledPipeline) -> str:
-    """Return an error message if this process has other code than the deployment, else ""."""
-    return await compare_sources(controller, await runtime_threads.run(sources_of, compiled))
 
 
 async def compare_sources(

@@ -146,6 +146,7 @@ class PoolReconciler:
 
     Attributes:
         is_idle: Whether the deployment has no work, so that its actors are polled less often.
+        has_news: Set when an actor was requested or has started, so that a round is due.
     """
 
     def __init__(
@@ -157,6 +158,7 @@ class PoolReconciler:
     ) -> None:
         self.pools: dict[str, ActorPool] = {}
         self.is_idle = False
+        self.has_news = asyncio.Event()
         self._platform = platform
         self._supervision = supervision
         self._on_restart = on_restart
@@ -243,6 +245,8 @@ class PoolReconciler:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(call(member.name, "flush"), _FLUSH_S)
             statistics: Statistics = await call(member.name, "stats")
+            if not member.node and not member.statistics:
+                self.has_news.set()
             return statistics
         return None
 
@@ -368,3 +372,4 @@ class PoolReconciler:
             options = {"scheduling_strategy": "SPREAD", **options}
         await self._platform.create(name, spec.role, options)
         pool.members[name] = Member(name, self._clock(), is_extra)
+        self.has_news.set()

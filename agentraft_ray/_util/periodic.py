@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
@@ -17,6 +18,7 @@ async def repeat(
     retry_on: type[Exception] | tuple[type[Exception], ...] = (),
     wait_first: bool = False,
     max_share: float = 1.0,
+    wake: asyncio.Event | None = None,
 ) -> None:
     """Call a function periodically until cancelled.
 
@@ -28,6 +30,7 @@ async def repeat(
         wait_first: Whether to wait before the first call too.
         max_share: The share of the time that successful calls may take, from 0 to 1. A slow call
             lengthens the next delay.
+        wake: An event that ends a delay early, and is then cleared.
     """
     if wait_first:
         await asyncio.sleep(every_s)
@@ -40,4 +43,11 @@ async def repeat(
             delay_s = max(every_s, (loop.time() - started) * (1 / max_share - 1))
         except retry_on as error:
             _log.warning("Could not %s; retrying in %g s: %s", name, every_s, error)
-        await asyncio.sleep(delay_s)
+        await (asyncio.sleep(delay_s) if wake is None else _wait(wake, delay_s))
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()

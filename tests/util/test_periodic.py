@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import AsyncMock, call, patch
 
 import pytest
@@ -18,3 +19,18 @@ async def test_only_unexpected_error_ends_the_loop(
         await repeat(work, every_s=5, name="save", retry_on=OSError, wait_first=wait_first)
     assert sleep.await_args_list == [call(5)] * delays
     assert caplog.messages == ["Could not save; retrying in 5 s: disk full"]
+
+
+async def test_event_ends_the_delay() -> None:
+    wake = asyncio.Event()
+    calls = []
+
+    async def work() -> None:
+        calls.append(wake.is_set())
+        if len(calls) == 3:
+            raise KeyError
+        wake.set()
+
+    with pytest.raises(KeyError):
+        await asyncio.wait_for(repeat(work, every_s=3_600, name="save", wake=wake), 30)
+    assert calls == [False] * 3
