@@ -136,6 +136,11 @@ _PERFORMANCE = Suite(
             "What does a typed prompt cost per row, here and in other systems?",
             ("cluster", "openai"),
         ),
+        "interfaces": Entry(
+            "performance.interfaces.command:main",
+            "What does each feature cost through each interface, at two sizes?",
+            ("cluster", "folders", "openai", "serve"),
+        ),
         "bill": Entry(
             "performance.bill.command:main",
             "What do providers charge for a verified batch, and for a plain loop?",

@@ -1,0 +1,1 @@
+"""The cost of each feature through each interface, at two sizes."""
