@@ -26,7 +26,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples import service
 from examples.service.__main__ import write_reply
-from tests.browser.conftest import WAIT_S, Page
+from tests.browser.conftest import READY, WAIT_S, Page
 from tests.ports import free_port
 
 TICKET = {"customer": "Ada", "ticket": "My parcel arrived broken."}
@@ -178,6 +178,15 @@ def test_one_command_serves_page_without_key(deployment: Deployment, driver: Any
     page = Page(driver)
     driver.get(f"http://127.0.0.1:{port}/")
     page.click("#ticket button")
+    page.click("#ticket button")
+    page.wait_for_text(REPLY)
+    address = page.js("return location.hash")
+    page.click("#ticket button")  # The second click of a double click may also come late.
+    page.js("location.hash = 'unknown'")
+    page.wait_for_text("There is no ticket")
+    assert page.js("return document.getElementById('review').hidden")
+    assert REPLY not in page.js("return document.body.textContent")
+    page.js("location.hash = arguments[0]", address)
     page.wait_for_text(REPLY)
     page.click("#reject")
     page.wait_for_text("within 2 days")
@@ -192,6 +201,11 @@ def test_one_command_serves_page_without_key(deployment: Deployment, driver: Any
     assert httpx.get(f"http://127.0.0.1:{port}/tasks/unknown/events").status_code == 404
     process.send_signal(signal.SIGINT)
     assert process.wait(WAIT_S) == 0
+    page.js("location.hash = 'another'")
+    page.wait_for_text("The service is unavailable.")
+    submissions = "return performance.getEntriesByType('resource').map(it => it.name)"
+    ids = {url.split("/")[4] for url in page.js(submissions) if "/tasks/" in url}
+    assert ids - {"unknown", "another"} == {address[1:]}
 
 
 def read_match(process: subprocess.Popen[bytes], pattern: str) -> str:
@@ -223,7 +237,7 @@ def test_week_is_measured_and_improved(deployment: Deployment, driver: Any) -> N
         text = page.until(NEXT_ITEM, row)
         row = text.split()[0]
         is_wrong = "no refund" in text and "We will refund" in text
-        page.click("[data-label=wrong]" if is_wrong else "[data-label=right]")
+        page.click(f"{READY} [data-label={'wrong' if is_wrong else 'right'}]")
     page.wait_for_text("24 labels (8 wrong)")
 
     assert "8 of 24 rows differ" in deployment.run_agentraft(new, "batch experiment week-1")
@@ -237,7 +251,7 @@ def test_week_is_measured_and_improved(deployment: Deployment, driver: Any) -> N
         choices = page.js(
             "return [...document.querySelectorAll('.choice')].map(it => it.innerText)"
         )
-        page.click("[data-label=second]" if "refund" in choices[0] else "[data-label=first]")
+        page.click(f"{READY} [data-label={'second' if 'refund' in choices[0] else 'first'}]")
     page.wait_for_text("All drawn rows have a label")
     assert "better" in deployment.run_agentraft(new, "batch compare week-1 --max-loss 0")
     assert len(deployment.read_outbox()) == 24

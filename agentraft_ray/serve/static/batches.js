@@ -1,10 +1,10 @@
 // The list of batches, and the page of one batch. The server sorts and pages the rows, so the size of a batch does not matter here.
 
+import { readQuery, writeQuery } from "./address.js";
 import { download, get, pause, post, session } from "./api.js";
-import { keepReading, table } from "./boards.js";
+import { isStalled, keepReading, table } from "./boards.js";
 import { courseCharts, courseLegend } from "./course.js";
-import { ago, ask, badge, count, duration, field, h, keepingFocus, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
-import { labelOf } from "./record-form.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, labelOf, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
 const PAGE_ROWS = 50;
@@ -29,6 +29,21 @@ const OUTCOMES = {
   cancelled_after_effect: ["failed", "An effect happened or may have, and was not undone."],
   unfinished: ["pending", "The row is pending, running or waiting for a service."],
 };
+// What a running batch is limited by, in the words of `agentraft batch status`.
+const BOTTLENECKS = {
+  ramp_up: "a gradual start",
+  overload: "an overloaded service",
+  latency: "the speed of replies",
+  max_concurrency: "the limit on parallel rows",
+  effects: "the limit for rows with effects",
+  input: "the reading of the input",
+  canary: "the trial of the first rows",
+  budget: "the budget",
+  resources: "a lack of machines",
+  provider_jobs: "the provider's jobs",
+  outage: "an unavailable service",
+};
+const UNSUCCESSFUL = ["failed", "cancelled", "waiting"];
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
@@ -42,8 +57,8 @@ export async function batchesPage(main, signal) {
   await keepReading("/v1/batches", signal, (batches) => keepingFocus(board, () => replace(board, batches.length ? table(
     ["batch", "pipeline", "state", "progress", "rows", "failed", "waiting", "cost", "updated"],
     batches.map((one) => [
-      h("a", { href: `#/batch/${one.name}`, "data-key": one.name }, one.name), one.pipeline, badge(one.state), meter(one), doneOf(one),
-      number(one.failed), number(one.waiting), costOf(one.cost), `${ago(one.updated_at)} ago`,
+      h("a", { href: `#/batch/${one.name}`, "data-key": one.name }, one.name), one.pipeline, stateBadge(one), meter(one), doneOf(one),
+      number(one.failed), number(one.waiting), costOf(one.cost) + estimateNote(one), `${ago(one.updated_at)} ago`,
     ])) : h("p", { class: "empty" }, "No batches yet. Start one with ", h("code", {}, "agentraft batch run"), "."))));
 }
 
@@ -56,23 +71,29 @@ export async function batchPage(main, signal, name) {
 class BatchPage {
   constructor(main, signal, path, batch) {
     Object.assign(this, { signal, path, batch });
-    this.filter = { ...NO_FILTER, id: "" };
-    this.order = { sort: "position", descending: false };
-    this.cursors = []; // The `after` cursor of each page except the first.
+    const query = readQuery();
+    this.filter = { ...Object.fromEntries(Object.keys(NO_FILTER).map((name) => [name, query.get(name)])), id: query.get("id") ?? "" };
+    for (const flag of ["blocked", "wrong"]) this.filter[flag] &&= true;
+    this.order = { sort: query.get("sort") in SORTS ? query.get("sort") : "position", descending: query.has("descending") };
+    this.cursors = query.getAll("after"); // The `after` cursor of each page except the first.
     this.page = { rows: [], next: null };
     this.groups = { causes: [], other_rows: 0 };
     this.selected = new Map(); // position -> the row as it was displayed when it was selected
     this.selectsAll = false; // every row that matches the filter, on all pages
     this.expanded = new Set();
     this.isActing = false;
+    this.isOffline = false;
+    this.causesDueAt = 0;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
     this.chart = h("section", { class: "card", id: "verification", "aria-label": "Verification" });
-    this.course = h("section", { class: "card", id: "course", "aria-label": "Course" }, loading());
+    this.course = h("section", { class: "card", id: "course", "aria-label": "Results over time" }, loading());
     this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes" }, loading());
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
       Object.entries(SORTS).flatMap(([sort, label]) => ["ascending", "descending"].map((way) => h("option", { value: `${sort} ${way}` }, `${sort === "position" ? sort : label}, ${way}`))));
     this.search = h("input", { type: "search", id: "search", placeholder: "exact id", "aria-label": "Find a row by its id", onchange: () => this.show({ id: this.search.value }) });
+    this.sorter.value = `${this.order.sort} ${this.order.descending ? "descending" : "ascending"}`;
+    this.search.value = this.filter.id;
     this.tools = h("div", { class: "row selection" });
     this.rows = h("div", { class: "scroll", id: "rows" }, loading());
     this.pager = h("div", { class: "row end" });
@@ -91,9 +112,11 @@ class BatchPage {
       const isDue = startedAt >= dueAt && !this.isActing;
       try {
         this.batch = { ...await get(`${this.path}?refresh=${isDue}`, this.signal), ...(!isDue && { decided: this.batch.decided }) };
+        this.isOffline = false;
         this.drawHead();
+        this.drawCauses();
         if (this.batch.updated_at !== this.chartedAt) await this.readCourse();
-        if (isDue && this.batch.updated_at !== shownAt) await this.readCauses();
+        if (isDue && this.batch.updated_at !== shownAt || !this.areCausesCurrent && startedAt >= this.causesDueAt) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
           shownAt = this.batch.updated_at;
           await this.readRows({ isQuiet: true });
@@ -102,7 +125,9 @@ class BatchPage {
       } catch (error) {
         if (this.signal.aborted) return;
         if (error.status === 401 || error.status === 404) throw error;
-        toast(error.message, "bad");
+        if (!this.isOffline) toast(error.message, "bad");
+        this.isOffline = true;
+        this.drawHead();
       }
       await pause(POLL_MS, this.signal);
     }
@@ -112,7 +137,7 @@ class BatchPage {
     const { updated_at: at, cost } = this.batch;
     const { periods } = await get(`${this.path}/course`, this.signal);
     this.chartedAt = at;
-    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Course"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
+    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Results over time"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
   }
 
   async changePause(action) {
@@ -126,8 +151,16 @@ class BatchPage {
     }
   }
 
+  // Whether the panel of causes has as many rows as the counts above it.
+  get areCausesCurrent() {
+    const listed = this.groups.causes.reduce((sum, { rows }) => sum + rows, this.groups.other_rows);
+    return listed === UNSUCCESSFUL.reduce((sum, status) => sum + this.batch[status], 0);
+  }
+
   async readCauses() {
+    const startedAt = performance.now();
     this.groups = await get(`${this.path}/causes`, this.signal);
+    this.causesDueAt = performance.now() + IDLE_FACTOR * (performance.now() - startedAt); // The server scans the rows.
     this.drawCauses();
   }
 
@@ -136,6 +169,8 @@ class BatchPage {
     const reading = this.reading = new AbortController();
     const signal = AbortSignal.any([this.signal, reading.signal]);
     const given = { ...this.filter, id: this.filter.id || null, ...this.order, after: this.cursors.at(-1) ?? null, limit: PAGE_ROWS };
+    const { sort, descending } = this.order;
+    if (!isQuiet && !signal.aborted) writeQuery({ ...this.filter, sort: sort !== "position" && sort, descending, after: this.cursors });
     if (!isQuiet) this.rows.setAttribute("aria-busy", "true");
     try {
       this.page = await get(`${this.path}/rows?${new URLSearchParams(Object.entries(given).filter(([, value]) => value !== null))}`, signal);
@@ -184,12 +219,12 @@ class BatchPage {
     const { batch } = this;
     const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
     const facts = [
-      ["Rows ended", doneOf(batch)], ["Bottleneck", batch.bottleneck !== null && batch.bottleneck], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
-      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost)], ["Tokens", number(batch.cost.tokens)],
+      ["Rows ended", doneOf(batch)], ["Limited by", BOTTLENECKS[batch.bottleneck]], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
+      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost) + estimateNote(batch)], ["Tokens", number(batch.cost.tokens) + estimateNote(batch)],
       ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Stale rows", batch.stale && number(batch.stale)], ["Pipeline", batch.pipeline],
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
-    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
+    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), stateBadge(batch),
       !EXPERIMENT.test(batch.name) && [
         batch.waiting > batch.decided && batch.outcomes.waiting_for_review > 0 && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
         batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
@@ -202,7 +237,8 @@ class BatchPage {
         h("button", { type: "button", id, onclick: () => download(`${this.path}/export?format=${format}`, `${batch.name}.${format}`).catch((error) => toast(error.message, "bad")) }, label))), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
-      batch.state === "running" && batch.reason !== "" && h("p", { class: "notice", role: "status" }, batch.reason),
+      this.isOffline && h("p", { class: "notice warning", id: "offline", role: "status" }, "This page is not current, because the server does not respond. It keeps trying."),
+      isStalled(batch) && h("p", { class: "notice warning", id: "stall", role: "status" }, batch.reason),
       batch.jobs.map((job) => h("p", { class: "notice job", role: "status" }, `Job ${job.id ?? "without an id"} of ${job.model} is ${job.state}: ${count(job.rows, "row")}, submitted ${duration(job.age_s)} ago.`)),
       batch.collection !== "" && h("p", { class: "notice", id: "collection" }, batch.collection),
       batch.warnings.map((warning) => h("p", { class: "notice warning", role: "status" }, warning)),
@@ -244,11 +280,13 @@ class BatchPage {
       return h("li", {}, h("button", {
         type: "button", class: "cause", "data-key": `${status} ${cause}`, "aria-pressed": String(isShown),
         onclick: () => this.show(isShown ? { status: null, cause: null } : { status, cause }),
-      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)));
+      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)),
+      isShown && h("p", { class: "notice" }, example));
     };
     const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
     keepingFocus(this.causes, () => replace(this.causes, h("h2", {}, "Why rows have not succeeded"), h("ul", { class: "causes" }, causes.map(item)),
-      !causes.length && h("p", { class: "empty" }, "No row has failed or waits."),
+      isStalled(this.batch) && h("p", { class: "notice" }, this.batch.reason),
+      !causes.length && !isStalled(this.batch) && (this.areCausesCurrent ? h("p", { class: "empty" }, "No row has failed or waits.") : loading()),
       others > 0 && h("p", { class: "dim" }, `${count(others, "row")} with other causes`)));
     this.causes.querySelector("ul").scrollTop = scrolled;
   }
@@ -272,6 +310,7 @@ class BatchPage {
     const turn = (change) => async () => { if (!this.reading) { change(); await this.readRows(); this.tools.parentElement.scrollIntoView(); } };
     keepingFocus(this.pager, () => replace(this.pager,
       rows.length > 0 && h("span", { class: "dim", id: "range" }, `${number(first + 1)} to ${number(first + rows.length)}${this.matching === null ? "" : ` of ${number(this.matching)}`}`),
+      rows.length > 0 && next === null && this.batch.state !== "finished" && first + rows.length < this.matching && h("span", { class: "dim" }, "The other rows have not been read from the input yet."),
       h("button", { type: "button", id: "previous", disabled: !this.cursors.length, onclick: turn(() => this.cursors.pop()) }, "Previous"),
       h("button", { type: "button", id: "next", disabled: next === null, onclick: turn(() => this.cursors.push(next)) }, "Next")));
     this.drawTools();
@@ -336,7 +375,7 @@ class BatchPage {
 
   drawTools() {
     const size = this.selectsAll ? this.matching ?? 0 : this.selected.size;
-    const offersAll = size > 0 && !this.selectsAll && this.filter.status !== null && this.matching > size;
+    const offersAll = (size > 0 || !this.page.rows.length) && !this.selectsAll && this.filter.status !== null && this.matching > size;
     this.tools.hidden = !session.may("operate") || this.batch.collection !== "";
     keepingFocus(this.tools, () => replace(this.tools, h("span", { class: "dim", id: "selected", role: "status" }, `${number(size)} selected`),
       offersAll && h("button", { type: "button", class: "plain", id: "select-all", onclick: () => { this.selectsAll = true; this.drawRows(); } }, `Select all ${number(this.matching)}`),
@@ -422,6 +461,14 @@ function spaced(name) {
 
 function doneOf(batch) {
   return `${number(batch.done)} of ${batch.total === null ? "an unknown number" : number(batch.total)}`;
+}
+
+function stateBadge(batch) {
+  return isStalled(batch) ? h("span", { class: "badge is-waiting" }, "stalled") : badge(batch.state);
+}
+
+function estimateNote(batch) {
+  return batch.is_cost_estimated ? " (partly estimated)" : "";
 }
 
 function costOf(cost) {

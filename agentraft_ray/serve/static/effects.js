@@ -1,7 +1,6 @@
 // Lists of effects: those of a run, and those that a question compares with a new call.
 
-import { badge, h, number } from "./dom.js";
-import { labelOf } from "./record-form.js";
+import { badge, h, labelOf, number } from "./dom.js";
 import { valueBox } from "./values.js";
 
 function facts(values) {
@@ -15,7 +14,9 @@ export function effectsSoFar({ effects, effects_total: total }) {
     h("ol", { class: "actions" }, effects.map((one) => h("li", {},
       h("div", { class: "call-head" }, h("span", { class: "name" }, one.name), badge(one.status)),
       facts(one.arguments),
-      (one.error ?? one.result) !== null && h("div", { class: "dim" }, valueBox(one.error ?? one.result))))));
+      one.error !== null
+        ? h("details", { class: "dim" }, h("summary", {}, "Technical details"), valueBox(one.error))
+        : one.result !== null && h("div", { class: "dim" }, valueBox(one.result))))));
 }
 
 function nameOf({ kind, name }) {

@@ -179,6 +179,8 @@ async def test_stalled_batch_names_a_run_that_waits_for_its_service(
     assert (status.state, status.bottleneck) == ("running", "overload")
     assert "unavailable service in step 'sort'" in status.reason
     assert f"agentraft show {row.run_id}" in status.reason
+    assert f"(HTTP {code})" in status.reason
+    assert row.reason.startswith("The service at 127.0.0.1:")
     assert "private" not in status.redacted_reason
 
 
@@ -233,7 +235,7 @@ async def test_stalled_batch_shows_its_overload_before_a_run_is_suspended(
 
     refusal = Reply(status=429, headers={"retry-after": "25"})
     async with stalled(refusal, 1, is_overloaded, monkeypatch) as (_, status):
-        assert (status.concurrency, status.reason) == (1, "")
+        assert status.concurrency == 1
 
 
 async def test_effect_keeps_the_initial_limit() -> None:
