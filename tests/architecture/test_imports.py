@@ -113,6 +113,15 @@ def test_worker_does_not_import_verifiers_or_engines() -> None:
     ]
 
 
+def test_help_imports_no_runtime() -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "agentraft_ray", "--help"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "Exit codes" in done.stdout
+    assert not re.findall(
+        r"\| +(asyncio|agentraft_ray\.(?:_protocol|checkpoint)\S*)$", done.stderr, re.MULTILINE
+    )
+
+
 def test_public_class_names_are_unique() -> None:
     classes = [
         node

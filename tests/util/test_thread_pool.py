@@ -107,6 +107,15 @@ async def test_pool_run_propagates_context_and_exceptions() -> None:
         await pool.run(next, iter(()))
 
 
+async def test_blocked_calls_do_not_delay_later_calls(release: threading.Event) -> None:
+    pool = ThreadPool("test", 100)
+    blocked = [asyncio.create_task(pool.run(release.wait)) for _ in range(20)]
+    quick = asyncio.gather(*(pool.run(abs, -number) for number in range(200)))
+    assert await asyncio.wait_for(quick, 30) == list(range(200))
+    release.set()
+    assert all(await asyncio.gather(*blocked))
+
+
 async def test_sync_steps_run_concurrently_by_default(caplog: pytest.LogCaptureFixture) -> None:
     barrier = threading.Barrier(100)
     coordinator = wrap(
