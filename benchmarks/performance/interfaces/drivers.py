@@ -161,7 +161,10 @@ class HttpDriver:
         self._client = client
 
     def _request(self, method: str, path: str, body: object = None) -> httpx.Response:
-        return self._client.request(method, f"/v1/{path}", json=body).raise_for_status()
+        response = self._client.request(method, f"/v1/{path}", json=body)
+        if response.is_error:
+            raise RuntimeError(f"{method} {path} failed: {response.text}")
+        return response
 
     def run(self, pipeline: str, inputs: Inputs) -> None:
         """Submit one task, and follow its events until it ends."""
@@ -179,7 +182,10 @@ class HttpDriver:
 
     def accept_all(self, table: Path) -> None:
         """Approve all rows of a batch."""
-        self._request("POST", f"batches/{table.stem}/accept", {})
+        start = 0
+        while start is not None:
+            rows = {"status": ["waiting"], "start": start}
+            start = self._request("POST", f"batches/{table.stem}/accept", rows).json()["next"]
 
     def answer_all(self, run_id: str, wait_id: str) -> None:
         """Confirm every payment whose outcome is unknown for the same cause."""
