@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypedDict
@@ -71,11 +70,17 @@ def _edit(ctx: SyncStepContext) -> None:
         file.write("# edited\n")
 
 
-def _transfer(bank: str, order: int, orders: int) -> None:
+def _arrive(bank: Path, order: int, orders: int) -> None:
+    (bank / str(order)).touch()
+    if len(list(bank.iterdir())) >= orders:
+        (bank / "all").touch()
+
+
+async def _transfer(bank: str, order: int, orders: int) -> None:
     # All payments must start before their failures pause the effect.
-    Path(bank, str(order)).touch()
-    while len(list(Path(bank).iterdir())) < orders:
-        time.sleep(_POLL_S)
+    _arrive(Path(bank), order, orders)
+    while not Path(bank, "all").exists():  # noqa: ASYNC110, ASYNC240 - they may be in other processes
+        await asyncio.sleep(_POLL_S)
     if order < orders:
         raise TimeoutError("The bank did not respond.")
 
