@@ -21,16 +21,13 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import msgspec
 
 from agentraft_ray._engine.definitions import Definition, step_modules
-from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.source_digests import is_application, reduced_code, source_digests
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray._worker.versions import step_versions
-from agentraft_ray.actors.controller.client import compare_sources
 from agentraft_ray.actors.rpc.messages import decode
-from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
@@ -42,7 +39,6 @@ from agentraft_ray.verifier.composite import as_verifier
 __all__ = [
     "PickledDefinition",
     "build_definition",
-    "changed_sources",
     "load_compiled",
     "pickle_with_code",
     "sources_of",
@@ -322,11 +318,6 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
         pipeline, verifier, definition.settings, versions=by_value.get("versions")
     )
     return replace(compiled, definition=data)
-
-
-async def changed_sources(controller: Peer, compiled: CompiledPipeline) -> str:
-    """Return an error message if this process has other code than the deployment, else ""."""
-    return await compare_sources(controller, await runtime_threads.run(sources_of, compiled))
 
 
 def sources_of(compiled: CompiledPipeline) -> dict[str, str]:

@@ -38,7 +38,8 @@ from agentraft_ray._worker.step_runner import Job, TaskPool
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
-from agentraft_ray.actors.definitions import changed_sources, load_compiled
+from agentraft_ray.actors.controller.client import compare_sources
+from agentraft_ray.actors.definitions import load_compiled, sources_of
 from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest
@@ -467,7 +468,9 @@ class RequestActor(ControlledActor):
                     )
                 )
         if self._controller is not None and (
-            changed := await changed_sources(self._controller, compiled)
+            changed := await compare_sources(
+                self._controller, await runtime_threads.run(sources_of, compiled)
+            )
         ):
             return encode(Loaded(b"", OTHER_CODE, changed))
         identity = compiled.identity

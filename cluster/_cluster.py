@@ -25,7 +25,7 @@ from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.controller.client import call_controller, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
-from agentraft_ray.actors.definitions import build_definition, changed_sources, load_compiled
+from agentraft_ray.actors.definitions import build_definition, load_compiled, sources_of
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._encryption import cipher_from_key
@@ -396,7 +396,8 @@ class Cluster:
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
-            if changed := await changed_sources(self._client.controller, compiled):
+            sources = await runtime_threads.run(sources_of, compiled)
+            if changed := await compare_sources(self._client.controller, sources):
                 raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
         self._definitions[compiled.plan.definition_id] = definition

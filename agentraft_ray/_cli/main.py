@@ -15,6 +15,7 @@ import click
 
 from agentraft_ray import __version__
 from agentraft_ray._cli.basics import EXIT_CODES, FAILED, OK, USAGE, store_parameters
+from agentraft_ray._util.garbage import collecting_rarely
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline, VerifierUnavailable
 
 __all__ = ["main"]
@@ -139,14 +140,13 @@ def cli() -> None:
 def main(arguments: Sequence[str] | None = None, command: click.Command = cli) -> Any:
     """Run the command line, and exit with one of the documented exit codes."""
     try:
-        sys.exit(
-            command.main(
+        with collecting_rarely():  # Imports create many objects, and hardly any garbage.
+            code = command.main(
                 args=None if arguments is None else list(arguments),
                 prog_name="agentraft",
                 standalone_mode=False,
             )
-            or 0
-        )
+        sys.exit(code or 0)
     except click.exceptions.Exit as ended:
         sys.exit(ended.exit_code)
     except click.ClickException as error:

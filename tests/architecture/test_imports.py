@@ -122,6 +122,14 @@ def test_help_imports_no_runtime() -> None:
     )
 
 
+def test_local_commands_do_not_import_ray() -> None:
+    code = (
+        "import sys, agentraft_ray._cli.run, agentraft_ray._cli.batch; print('ray' in sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout == "False\n"
+
+
 def test_public_class_names_are_unique() -> None:
     classes = [
         node

@@ -13,9 +13,9 @@ from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.evaluation._faults.summary import (
     OUTCOMES,
-    Cell,
     Comparison,
     EvaluationSummary,
+    FaultCell,
     NodeResult,
     Outcomes,
     Place,
@@ -115,7 +115,7 @@ def category_table(evaluation: Evaluation, summary: EvaluationSummary) -> Table:
     return rows if summary.unverified else [row[:-1] for row in rows]
 
 
-def counts_text(group: Cell | Place | NodeResult) -> str:
+def counts_text(group: FaultCell | Place | NodeResult) -> str:
     """Return the number of undetected faults among all trials of a group."""
     doubt = f", {group.inconclusive:,} inconclusive" if group.inconclusive else ""
     return f"{group.silent:,} of {group.trials + group.inconclusive:,}{doubt}"
@@ -148,7 +148,7 @@ def outcome_table(verified: Outcomes, unverified: Outcomes | None) -> Table:
     ]
 
 
-def catchers(cell: Cell | NodeResult) -> str:
+def catchers(cell: FaultCell | NodeResult) -> str:
     """Return the verifiers and guard rules that caught the faults in a group of trials."""
     return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
 

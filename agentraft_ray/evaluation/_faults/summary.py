@@ -34,10 +34,10 @@ from agentraft_ray.taxonomy import CostView
 __all__ = [
     "CATEGORIES",
     "OUTCOMES",
-    "Cell",
     "CellChange",
     "Comparison",
     "EvaluationSummary",
+    "FaultCell",
     "NodeResult",
     "Outcomes",
     "Place",
@@ -73,7 +73,7 @@ class Outcomes:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cell:
+class FaultCell:
     """The results of injecting one kind of fault into one step.
 
     Attributes:
@@ -208,7 +208,7 @@ class EvaluationSummary:
     places: tuple[Place, ...]
     nodes: tuple[NodeResult, ...]
     missing_checks: dict[str, str]
-    matrix: tuple[Cell, ...]
+    matrix: tuple[FaultCell, ...]
     false_alarm_rate: Estimate
     false_alarms: dict[str, int]
     natural: Outcomes | None
@@ -256,7 +256,7 @@ class _Tally:
         return Outcomes(counts, {name: self.rate(name) for name in names})
 
     def figures(self, silent: str) -> dict[str, Any]:
-        """Return the fields that `Cell` and `Place` share."""
+        """Return the fields that `FaultCell` and `Place` share."""
         return {
             "trials": self.counts.total() - self.counts["inconclusive"],
             "inconclusive": self.counts["inconclusive"],
@@ -382,7 +382,7 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
         nodes=nodes,
         missing_checks=_missing_checks(nodes),
         matrix=tuple(
-            Cell(
+            FaultCell(
                 step=step,
                 fault=fault,
                 caught_by=dict(it.caught_by.most_common()),
