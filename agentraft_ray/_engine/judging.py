@@ -16,11 +16,10 @@ from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.prices import pipeline_prices
-from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.blocking import in_thread, is_cancellation_or_exit
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import merge_verdicts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
-from agentraft_ray._worker.step_runner import is_cancellation_or_exit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs
 from agentraft_ray.checkpoint._log.sanitize import (
     describe_for_log,

@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._worker.step_runner import is_cancellation_or_exit
+from agentraft_ray._util.blocking import is_cancellation_or_exit
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore

@@ -5,6 +5,7 @@ User code and the runtime use separate thread pools, so neither can starve the o
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
@@ -17,6 +18,7 @@ __all__ = [
     "default_executor",
     "in_thread",
     "is_async",
+    "is_cancellation_or_exit",
     "maybe_await",
     "run_blocking",
     "runtime_threads",
@@ -88,3 +90,11 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
         return result
     work.close()
     raise RuntimeError("internal error: a blocking call tried to suspend on an event loop")
+
+
+def is_cancellation_or_exit(error: BaseException) -> bool:
+    """Return True if an exception cancels this task or process, rather than being a failure."""
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt)

@@ -372,9 +372,10 @@ class Archiver:
 
     async def _read_records(self, run_id: str, start: int) -> list[bytes]:
         log = self._keys.run(run_id).log
-        return await self._calls.read(
+        records: list[bytes] = await self._calls.read(
             lambda client: client.lrange(log, start, start + _PAGE_RECORDS - 1), log
         )
+        return records
 
     # --- Writing one file ---
 

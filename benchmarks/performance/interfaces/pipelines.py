@@ -58,7 +58,7 @@ async def _act(ctx: StepContext) -> int:
 
 async def _delegate(ctx: StepContext) -> list[str]:
     numbers = range(ctx.task.inputs["size"])
-    return await asyncio.gather(*(ctx.run(reply, {"number": number}) for number in numbers))
+    return list(await asyncio.gather(*(ctx.run(reply, {"number": n}) for n in numbers)))
 
 
 async def _read_lines(ctx: StepContext) -> list[Line]:
