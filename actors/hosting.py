@@ -38,8 +38,8 @@ from agentraft_ray._worker.step_runner import Job, TaskPool
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
-from agentraft_ray.actors.controller.client import changed_sources
-from agentraft_ray.actors.definitions import load_compiled
+from agentraft_ray.actors.controller.client import compare_sources
+from agentraft_ray.actors.definitions import load_compiled, sources_of
 from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest
@@ -319,10 +319,9 @@ class LoggedOutputs:
         data = None if self._cached is None else self._cached.get(step)
         return self._read().data(step) if data is None else data
 
-    @property
-    def calls(self) -> CallReader:
-        """A reader for the calls recorded in the run's log."""
-        return CallReader(self._runs.store, self._runs.cipher, self._run_id)
+    def calls(self, known: Mapping[int, bytes] | None = None) -> CallReader:
+        """Return a reader for the run's calls. `known` has stored records by log position."""
+        return CallReader(self._runs.store, self._runs.cipher, self._run_id, known)
 
     def task(self) -> TaskRecord:
         """Read the task of the run from the store."""
@@ -469,7 +468,9 @@ class RequestActor(ControlledActor):
                     )
                 )
         if self._controller is not None and (
-            changed := await changed_sources(self._controller, compiled)
+            changed := await compare_sources(
+                self._controller, await runtime_threads.run(sources_of, compiled)
+            )
         ):
             return encode(Loaded(b"", OTHER_CODE, changed))
         identity = compiled.identity
