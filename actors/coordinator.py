@@ -67,6 +67,7 @@ from agentraft_ray.checkpoint._encryption import cipher_from_key
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.checkpoint._log.notices import Notice
+from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.coordinator._notify.notifier import Notifier
@@ -326,13 +327,26 @@ class CoordinatorActor(ControlledActor):
 
         Isolated steps use this call because they have no access to the store.
         """
+        outputs = await self._active_outputs(run_id)
+        return encode(outputs.state.task) if step < 0 else (await outputs.fetch([step]))[step]
+
+    async def read_blob(self, run_id: str, digest: bytes) -> bytes | None:
+        """Return a blob of a run or its ancestors to an isolated step, or None if it is missing."""
+        return await asyncio.to_thread((await self._active_outputs(run_id)).blobs, digest)
+
+    async def read_commit(self, run_id: str, position: int) -> bytes:
+        """Return the output of the commit at a log position to an isolated step."""
+        outputs = await self._active_outputs(run_id)
+        return await outputs.fetch_payload((await outputs.fetch_record(position)).output, position)
+
+    async def _active_outputs(self, run_id: str) -> RunOutputs:
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
             raise AgentRaftError(
                 f"Run {run_id} is no longer active on this coordinator.", run_id=run_id
             )
-        return encode(live.state.task) if step < 0 else (await live.outputs.fetch([step]))[step]
+        return live.outputs
 
     async def record(self, run_id: str, called: bytes) -> bytes:
         """Append a running step's calls (an encoded `StepCalled`) to the run's log.

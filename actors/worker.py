@@ -28,13 +28,14 @@ from agentraft_ray._protocol.messages import (
     StepReturned,
     UsageReport,
 )
-from agentraft_ray._protocol.records import CallRecorded, TaskRecord
+from agentraft_ray._protocol.records import CallRecorded, Payload, TaskRecord
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.secret_variables import is_secret_variable
+from agentraft_ray._values.shared_content import blob_sources
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
@@ -62,6 +63,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.checkpoint._encryption import NoCipher
+from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log, traceback_of
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
@@ -343,21 +345,18 @@ class WorkerActor(RequestActor):
     def _overdue_threads(self) -> int:
         return sum(runner.threads.overdue for runner in list(self._runners.values()))
 
-    def _request(self, client: str, run_id: str, step: int) -> bytes:
-        """Fetch a committed output from the request's coordinator. This call blocks."""
+    def _request(self, client: str, method: str, run_id: str, wanted: int | bytes) -> Any:
+        """Fetch stored data of a run from the request's coordinator. This call blocks."""
         assert self._fetch_loop is not None
         peer = self._coordinator(client)
         try:
-            found: bytes = self._fetch_loop.run(
-                peer.call("read_output", run_id, step), _FETCH_TIMEOUT_S
-            )
+            return self._fetch_loop.run(peer.call(method, run_id, wanted), _FETCH_TIMEOUT_S)
         except (AgentRaftError, TimeoutError) as error:
             raise StoreUnavailable(
                 f"run {run_id}: coordinator {peer.name} did not return an output: {error}",
                 url=peer.name,
                 waited_s=_FETCH_TIMEOUT_S,
             ) from None
-        return found
 
     def recorder(self, request: Request) -> CoordinatorRecorder:
         """Return a recorder that sends a step's calls to the coordinator of its run."""
@@ -519,14 +518,30 @@ class WorkerActor(RequestActor):
         }
 
 
-class CoordinatorOutputs(LoggedOutputs):
-    """The committed outputs of one run, fetched from its coordinator instead of the store."""
+Fetch = Callable[[str, str, int | bytes], Any]
+"""A blocking function that calls a coordinator's method with a run's id and one more argument."""
+
+
+class CoordinatorBlobs(RunBlobs):
+    """The blobs of one run, fetched from its coordinator instead of the store."""
 
     __slots__ = ("_request",)
 
-    def __init__(
-        self, run_id: str, compiled: CompiledPipeline, fetch: Callable[[str, int], bytes]
-    ) -> None:
+    def __init__(self, run_id: str, fetch: Fetch) -> None:
+        self.run_id = run_id
+        self._request = fetch
+
+    def __call__(self, wanted: bytes) -> bytes | None:
+        found: bytes | None = self._request("read_blob", self.run_id, wanted)
+        return found
+
+
+class CoordinatorOutputs(LoggedOutputs):
+    """The committed outputs of one run, fetched from its coordinator instead of the store."""
+
+    __slots__ = ("__weakref__", "_request")
+
+    def __init__(self, run_id: str, compiled: CompiledPipeline, fetch: Fetch) -> None:
         super().__init__(
             run_id,
             compiled.plan,
@@ -534,14 +549,34 @@ class CoordinatorOutputs(LoggedOutputs):
             LoggedRuns(InMemoryCheckpointStore, NoCipher()),
         )
         self._request = fetch
+        blob_sources.add(self)
+
+    @property
+    def blobs(self) -> RunBlobs:
+        """A reader for the captured files of the run's folders."""
+        return CoordinatorBlobs(self._run_id, self._request)
+
+    def find_blob(self, run_id: str, digest: bytes) -> bytes | None:
+        """Return a blob of this run, or None. This implements `BlobSource`."""
+        return self.blobs(digest) if run_id == self._run_id else None
+
+    def stored_output(self, payload: Payload, position: int) -> bytes:
+        """Fetch an encoded output; see `RunOutputs.stored_output`."""
+        if position >= 0:
+            committed: bytes = self._request("read_commit", self._run_id, position)
+            return committed
+        data = self.blobs(payload.digest) if payload.data is None else payload.data
+        # The empty store of this worker raises the error for a missing blob.
+        return super().stored_output(payload, position) if data is None else data
 
     def data(self, step: int) -> bytes:
         """Fetch the encoded bytes of a committed output from the coordinator."""
-        return self._request(self._run_id, step)
+        found: bytes = self._request("read_output", self._run_id, step)
+        return found
 
     def task(self) -> TaskRecord:
         """Fetch the task of the run from the coordinator."""
-        found: TaskRecord = decode(self._request(self._run_id, -1), TaskRecord)
+        found: TaskRecord = decode(self._request("read_output", self._run_id, -1), TaskRecord)
         return found
 
 

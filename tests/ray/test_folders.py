@@ -83,3 +83,12 @@ async def test_large_folder_survives_a_killed_worker(cluster: Cluster, tmp_path:
     assert (result.output.read("log.txt"), result.output.read("big.bin")) == (b"abcN", data)
     assert result.steps[0].output.read("big.bin") == data
     assert (tmp_path / "tally").read_text() == "abb"
+
+
+async def test_isolated_step_edits_the_folder_of_its_task(cluster: Cluster, tmp_path: Path) -> None:
+    folder = Folder(write(tmp_path / "shop", {"log.txt": "a"}))
+    edit = edits(lambda ctx: append(ctx.workdir / "log.txt", "b"))
+    steps = [Step(name, edit, isolate="process", max_retries=0) for name in ("first", "second")]
+    result = await wrap(Pipeline(steps), cluster=cluster).run(Task("Edit", {"repo": folder}))
+    assert result.success, result.error
+    assert result.output.read("log.txt") == b"abb"

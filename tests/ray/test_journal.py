@@ -103,6 +103,15 @@ async def test_other_process_reads_the_document_of_a_part(cluster: Cluster, plac
     assert (result.error, result.output) == (None, len(data))
 
 
+async def test_isolated_step_reads_its_rejected_output(cluster: Cluster) -> None:
+    def write_again(ctx: StepContext) -> str:
+        return "bad" if ctx.rejection is None else f"not {ctx.rejection.output}"
+
+    step = Step("write", write_again, isolate="process", verifier=lambda output: output != "bad")
+    result = await wrap(step, cluster=cluster, keep_rejected=True).run(Task("Write"))
+    assert (result.error, result.output) == (None, "not bad")
+
+
 async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:
     async with wrap(OFFICE, verifier=RulesVerifier(), cluster=cluster) as coordinator:
         task = Task("Furnish the office")
