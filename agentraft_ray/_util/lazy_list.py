@@ -5,15 +5,48 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, SupportsIndex, TypeVar
 
-T = TypeVar("T")
+T = TypeVar("T", bound=tuple[Any, ...])
 
 
-class _Unloaded:
-    """The placeholder of an item. A C library that reads it directly fails with this name."""
+class _Unloaded(Sequence[Any]):
+    """The placeholder of a tuple, which a C library such as pydantic takes out of the list itself.
+
+    It acts as that tuple. A library that requires a real one fails with the name of this class.
+    """
+
+    __slots__ = ("_index", "_item", "_source")
+
+    def __init__(self, source: Sequence[Any], index: int) -> None:
+        self._source = source
+        self._index = index
+        self._item: Any = None
+
+    def load(self) -> Any:
+        """Return the tuple."""
+        if self._item is None:
+            self._item = self._source[self._index]
+        return self._item
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.load()[index]
+
+    def __len__(self) -> int:
+        return len(self.load())
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.load() == other)
+
+    def __hash__(self) -> int:
+        return hash(self.load())
+
+    def __repr__(self) -> str:
+        return repr(self.load())
+
+    def __reduce__(self) -> Any:
+        return tuple, (self.load(),)
 
 
 _Unloaded.__name__ = _Unloaded.__qualname__ = "an item that is not loaded; convert with list()"
-_UNLOADED: Any = _Unloaded()
 
 
 def _after_loading(name: str) -> Any:
@@ -30,7 +63,7 @@ def _after_loading(name: str) -> Any:
 
 
 class LazyList(list[T]):
-    """A real list with the items of a sequence, each of which is read at most once.
+    """A real list with the tuples of a sequence, each of which is read at most once.
 
     Indexing and iteration load only the items that they return. Other operations load all items.
     """
@@ -42,7 +75,8 @@ class LazyList(list[T]):
         return list.__new__(cls) if isinstance(source, Sequence) else list(source)
 
     def __init__(self, source: Sequence[T]) -> None:
-        super().__init__([_UNLOADED] * len(source))
+        placeholders: list[Any] = [_Unloaded(source, index) for index in range(len(source))]
+        super().__init__(placeholders)
         self._source: Sequence[T] | None = source
 
     def load(self) -> None:
@@ -55,9 +89,9 @@ class LazyList(list[T]):
     def __getitem__(self, index: SupportsIndex | slice) -> Any:
         if isinstance(index, slice):
             return [self[at] for at in range(len(self))[index]]
-        item = super().__getitem__(index)
-        if item is _UNLOADED and self._source is not None:
-            item = self._source[int(index)]
+        item: Any = super().__getitem__(index)
+        if type(item) is _Unloaded:
+            item = item.load()
             super().__setitem__(index, item)
         return item
 

@@ -9,6 +9,8 @@ import pickle
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
@@ -35,10 +37,21 @@ async def test_check_decodes_only_the_outputs_that_it_reads(
         return bool(request.history[-1][1] + request.history[-1][1] == 2 * (request.output - 1))
 
     monkeypatch.setattr(History, "_pair", note_decoding)
-    steps = [Step(f"step{n}", count, verifier=follows if n == 19 else None) for n in range(20)]
+    steps = [Step(f"step{n}", count, verifier=follows if n == 39 else None) for n in range(40)]
     async with wrap(Pipeline(steps), store="memory") as coordinator:
         assert (await coordinator.run(Task("Count"))).success
-    assert decoded == [18]
+    assert decoded == [38]
+
+
+async def test_history_of_an_ordinary_chain_is_a_plain_list() -> None:
+    def encodes(request: VerifyInput) -> bool:
+        return msgspec.json.encode(request.history).startswith(b'[["step0",1],')
+
+    steps = [
+        Step(f"step{n}", lambda ctx: 1, verifier=encodes if n > 1 else None) for n in range(12)
+    ]
+    async with wrap(Pipeline(steps), store="memory") as coordinator:
+        assert (await coordinator.run(Task("Count"))).success
 
 
 @dataclasses.dataclass
@@ -55,6 +68,9 @@ class Holder:
         tuple,
         sorted,
         copy.deepcopy,
+        lambda items: pydantic.TypeAdapter(list[tuple[str, Any]]).validate_python(items),
+        lambda items: pydantic.TypeAdapter(list[Any]).validate_python(items),
+        lambda items: str(pydantic.TypeAdapter(list[Any]).validate_python(items)),
         lambda items: pickle.loads(pickle.dumps(items)),
         lambda items: dataclasses.asdict(Holder(items)),
         lambda items: [("z", 0)] + items + [("y", 0)],  # noqa: RUF005
