@@ -26,7 +26,8 @@ __all__ = [
 DAMAGE = (ValueError, EOFError, zlib.error, OSError)
 
 _TOTAL = re.compile(r"(?i)\s*((grand )?totals?|sum|(gesamt)?summe|gesamt(ergebnis)?):?\s*")
-_AMOUNT = re.compile(r"[-+\d\s.,'%$€£]+")
+_AMOUNT = re.compile(r"([-+\d\s.,'%$€£()]|EUR|USD|GBP|CHF)+")
+_MAX_FOOTER_ROWS = 5
 
 Records = Iterator[tuple[int, Any]]
 """Records or `Unreadable`s, each with the number of its row in a spreadsheet, or of its line."""
@@ -93,6 +94,7 @@ def name_cells(rows: Records, header: list[str], table: str, columns: Columns) -
     names = columns.spell(header if columns.is_verbatim else [it.strip() for it in header], table)
     # A spreadsheet also saves empty columns, and pandas saves its index without a name.
     unnamed = [] if columns.is_verbatim else [at for at, name in enumerate(names) if not name]
+    is_first = True
     for number, cells in rows if columns.is_verbatim else _without_totals(rows, table):
         if isinstance(cells, Unreadable):
             yield number, cells
@@ -100,31 +102,42 @@ def name_cells(rows: Records, header: list[str], table: str, columns: Columns) -
         record = dict(zip(names, cells, strict=True))
         if unnamed:
             filled = [at for at in unnamed if not is_blank([cells[at]])]
-            if len(filled) > 1 or (filled and len(unnamed) == len(names) - 1 and names[0]):
+            # A title may have a second cell, such as a date. The row below it then has the names.
+            is_below_title = len(unnamed) == len(names) - 1 or (is_first and _are_names(cells))
+            if len(filled) > 1 or (filled and names[0] and is_below_title):
                 raise title_error(table, " ".join(filter(None, header)))
+            is_first = is_first and is_blank(cells)
             del record[""]
             if filled:
                 record = {name: cells[filled[0]] if not name else record[name] for name in names}
         yield number, record
 
 
+def _are_names(cells: list[Any]) -> bool:
+    return all(isinstance(cell, str) and cell[:1].isalpha() for cell in cells)
+
+
 def _without_totals(rows: Records, table: str) -> Records:
     """Replace a last row of totals by an `Unreadable`, because a step might pay its sum."""
-    held = None
+    held: list[tuple[int, Any]] = []  # A row of totals, and the notes below it.
     for number, cells in rows:
-        if held is not None and (isinstance(cells, Unreadable) or not is_blank(cells)):
-            yield held
-            held = None
-        if not isinstance(cells, Unreadable) and _has_totals(cells):
-            held = number, cells
-        else:
+        is_readable = not isinstance(cells, Unreadable)
+        if held and is_readable:
+            filled = sum(not is_blank([cell]) for cell in cells)
+            if filled <= 1 and len(held) <= _MAX_FOOTER_ROWS:
+                held += [(number, cells)] * filled
+                continue
+        yield from held
+        held = [(number, cells)] if is_readable and _has_totals(cells) else []
+        if not held:
             yield number, cells
-    if held is not None:
+    if held:
         reason = (
             f"The last row of {table} must be data, got a row of totals. Delete it, or move it up "
             "if it is data."
         )
-        yield held[0], Unreadable(reason, repr(held[1]))
+        yield held[0][0], Unreadable(reason, repr(held[0][1]))
+        yield from held[1:]
 
 
 def _has_totals(cells: list[Any]) -> bool:

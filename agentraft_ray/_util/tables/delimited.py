@@ -42,7 +42,11 @@ _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _NEEDS_QUOTES = re.compile(r'^ |[,;\t"\r\n]')
 _QUOTED = re.compile(r'"[^"]*(?:"|\Z)')
 _SEPARATORS = "\t;,"  # In a tie, a comma is the most likely to be part of a name.
-_SEPARATOR_LINE = re.compile(r'"?sep=([,;\t])"?[,;\t]*\s*')  # Excel's own way to state it.
+_NO_SEPARATOR = "\uffff"  # No text has this code point.
+_DECIMAL = re.compile(r"\D*[\d. ]*\d,\d+[^\d,]*")
+_MAX_NAME_WORDS = 3
+_MAX_SUBTITLES = 8
+_SEPARATOR_LINE = re.compile(r'"?sep=([,;\t|])"?[,;\t]*\s*')  # Excel's own way to state it.
 _TITLE_LINES = 20
 _BLOCK_BYTES = 1024**2
 
@@ -108,15 +112,18 @@ def read_delimited(file: TableFile, columns: Columns, default_separator: str) ->
         if len(start) > _TITLE_LINES or not (line := next(lines, "")):
             break
         start.append(line)
-    separator = stated[1] if stated else _find_separator("".join(start), default_separator)
+    header = "".join(start)
+    separator = stated[1] if stated else _find_separator(header, default_separator)
     if not separator:
-        separator = default_separator
         below = [*itertools.islice(lines, _TITLE_LINES)]
-        _check_single_column(file.name, "".join(start), "".join(below), separator)
+        _check_single_column(file.name, header.strip(), "".join(below), default_separator)
         start += below
+        # A spreadsheet that separates with semicolons does not quote a cell for its commas.
+        keeps_default = columns.is_verbatim or default_separator == "\t"
+        separator = default_separator if keeps_default else _NO_SEPARATOR
     rows = _read_rows(itertools.chain(start, lines), separator, file.name, columns)
-    for _, header in itertools.islice(rows, 1):
-        yield from name_cells(rows, header, file.name, columns)
+    for _, names in itertools.islice(rows, 1):
+        yield from name_cells(rows, names, file.name, columns)
         return
     raise InvalidConfig(f"{file.name} must start with a header, got an empty file.")
 
@@ -124,17 +131,43 @@ def read_delimited(file: TableFile, columns: Columns, default_separator: str) ->
 def _find_separator(header: str, default: str) -> str:
     """Return the separator of a header, or "" if it has only one name."""
     plain = _QUOTED.sub("", header)
+    if "\t" in plain or ";" in plain:
+        plain = plain.replace(", ", "")  # Such a comma is part of a name, as in "Amount, net".
     separator = "\t" if default == "\t" and "\t" in plain else max(_SEPARATORS, key=plain.count)
     return separator if separator in plain else ""
 
 
-def _check_single_column(name: str, first: str, below: str, separator: str) -> None:
-    """Raise InvalidConfig if most lines below a single name have several cells."""
-    lines = [line for line in _QUOTED.sub("x", below).splitlines() if line.strip()]
-    for other in "\t" if separator == "\t" else _SEPARATORS:
-        if 2 * sum(other in line for line in lines) > len(lines):
-            fix = f" If the table has one column, put its cells with {other!r} in quotation marks."
-            raise title_error(name, first.strip(), fix)
+def _check_single_column(name: str, first: str, below: str, default: str) -> None:
+    """Raise InvalidConfig if a line with a single name may belong to a wider table."""
+    lines = [line.strip(" ") for line in _QUOTED.sub("x", below).splitlines() if line.strip()]
+    if "|" in first and lines and lines[0].count("|") == first.count("|"):
+        raise InvalidConfig(
+            f"The separator of {name} must be a comma, semicolon or tab, got the header "
+            f"{first!r:.200}. Add the first line sep=|"
+        )
+    for separator in "\t" if default == "\t" else _SEPARATORS:
+        if _has_header(lines, separator):
+            fix = f" If the table has one column, put cells with {separator!r} in quotation marks."
+            raise title_error(name, first, fix)
+
+
+def _has_header(lines: list[str], separator: str) -> bool:
+    """Return True if a line could be a header, because the lines below it are as wide."""
+    for at, line in enumerate(lines[:_MAX_SUBTITLES]):
+        if separator in line and not (separator != "\t" and _is_one_cell(line, separator)):
+            counts = [other.count(separator) for other in lines[at:]]
+            # Short texts often have one comma, so with a space after it, all lines must agree.
+            needed = len(counts) if f"{separator} " in line else len(counts) // 2 + 1
+            if counts.count(counts[0]) >= needed and (at == 0 or len(counts) > 1):
+                return True
+    return False
+
+
+def _is_one_cell(line: str, separator: str) -> bool:
+    """Return True for a sentence, or an amount with a decimal comma."""
+    is_long = max(len(part.split()) for part in line.split(separator)) > _MAX_NAME_WORDS
+    is_sentence = f"{separator} " in line and (is_long or line.endswith((".", "!", "?")))
+    return is_sentence or bool(separator == "," and _DECIMAL.fullmatch(line))
 
 
 class _RecordLines:
@@ -213,9 +246,8 @@ def _next_cells(reader: Any, source: _RecordLines) -> list[str]:
 
 def _of_other_width(cells: list[str], width: int, place: str) -> Unreadable:
     reason = f"{place} has {format_count(len(cells), 'field')} instead of {width}."
-    if len(cells) > width:
-        reason += " Quote a cell that has a separator, or delete a title above the header."
-    return Unreadable(reason, repr(cells))
+    fix = "Quote a cell that has a separator" if len(cells) > width else "Add the missing cells"
+    return Unreadable(f"{reason} {fix}, or delete a title above the header.", repr(cells))
 
 
 def _place(first: int, last: int, name: str) -> str:

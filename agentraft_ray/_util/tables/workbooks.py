@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import logging
+import re
+import xml.etree.ElementTree as ET
 import zipfile
 from collections.abc import Iterator
 from typing import Any
@@ -12,13 +14,18 @@ from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.tables.base import Columns, Records, TableFile, is_blank, name_cells
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["RESULTS_SHEET", "read_workbook"]
+__all__ = ["LONG_LISTS_SHEET", "RESULTS_SHEET", "read_workbook"]
 
 _log = logging.getLogger("agentraft_ray")
 
 RESULTS_SHEET = "results"
 """The name of an export's first sheet. Its other sheets hold the items of lists."""
 
+LONG_LISTS_SHEET = "long lists (JSON)"
+"""A hidden sheet of an export. A row has the text that stands for a list, and its JSON in parts."""
+
+_MAX_EMPTY_CELLS = 2_000_000
+_FILLED_CELL = re.compile(rb'<(?:\w+:)?c\s[^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>/]*>(?!</)')
 _MAX_BYTES = 256 * 1024**2  # A sheet is read whole.
 _MAX_EXACT_FLOAT = 2**53
 
@@ -36,21 +43,68 @@ def _read_cells(file: TableFile) -> Iterator[tuple[int, list[Any]]]:
     with importing_extra("Reading a workbook", "excel"):
         import python_calamine as calamine  # noqa: PLC0415
 
+    long_lists = {}
     try:
-        with calamine.CalamineWorkbook.from_filelike(_read_bytes(file)) as book:
+        data = _read_bytes(file)
+        with calamine.CalamineWorkbook.from_filelike(data) as book:
             visible = calamine.SheetVisibleEnum.Visible
             names = [sheet.name for sheet in book.sheets_metadata if sheet.visible == visible]
+            _check_extent(data, names[0], file.name)
             sheet = book.get_sheet_by_name(names[0], load_merged_cells=False)
-    except (calamine.CalamineError, zipfile.BadZipFile, IndexError) as error:
+            if LONG_LISTS_SHEET in book.sheet_names:
+                _check_extent(data, LONG_LISTS_SHEET, file.name)
+                rows = book.get_sheet_by_name(LONG_LISTS_SHEET, load_merged_cells=False).to_python()
+                long_lists = {row[0]: "".join(map(str, row[1:])) for row in rows}
+    except (
+        calamine.CalamineError,
+        zipfile.BadZipFile,
+        ET.ParseError,
+        IndexError,
+    ) as error:
         raise InvalidConfig(
-            f"{file.name} cannot be read as a workbook: {error}. Save it without a password and "
-            'without stray cells, or as "CSV UTF-8".'
+            f"{file.name} must be a readable workbook, got: {error}. Save it without a password "
+            'and without stray cells, or as "CSV UTF-8".'
         ) from error
     if names[1:] and names[0] != RESULTS_SHEET:
         _log.warning("Reading only the first sheet of %s, %r.", file.name, names[0])
     if sheet.start is not None:
         for number, cells in enumerate(sheet.iter_rows(), 1):
-            yield number, [*map(_plain_cell, cells)]
+            yield number, [_plain_cell(long_lists.get(cell, cell)) for cell in cells]
+
+
+def _check_extent(data: io.BytesIO, sheet: str, name: str) -> None:
+    """Reject an .xlsx sheet with a far-off cell, because each empty cell before it takes memory."""
+    if not zipfile.is_zipfile(data):
+        return
+    with zipfile.ZipFile(data) as archive:
+        content = _read_sheet_xml(archive, sheet)
+    columns = {b"A"}
+    height = 0
+    for cell in _FILLED_CELL.finditer(content):
+        columns.add(cell[1])
+        height = max(height, int(cell[2]))
+    column = max(columns, key=lambda letters: (len(letters), letters)).decode()
+    width = sum((ord(letter) - ord("A") + 1) * 26**at for at, letter in enumerate(column[::-1]))
+    # The allowance grows with the data, so that a large table may have many empty cells.
+    if width * height > _MAX_EMPTY_CELLS + len(content):
+        raise InvalidConfig(
+            f"The sheet {sheet!r} of {name} must not have stray cells far from its table, got "
+            f"values up to column {column} and row {height:,}. Delete them."
+        )
+
+
+def _read_sheet_xml(archive: zipfile.ZipFile, sheet: str) -> bytes:
+    """Return the XML of a sheet, or nothing if the archive is not laid out like an .xlsx file."""
+    try:
+        # Expat limits the expansion of entities, and loads no external ones.
+        book = ET.fromstring(archive.read("xl/workbook.xml"))  # noqa: S314
+        links = ET.fromstring(archive.read("xl/_rels/workbook.xml.rels"))  # noqa: S314
+        entry = {it.get("name"): it for it in book.iterfind(".//{*}sheet")}[sheet]
+        link = {key.rpartition("}")[2]: value for key, value in entry.items()}["id"]
+        target = {it.get("Id"): it.attrib["Target"] for it in links}[link]
+        return archive.read(target[1:] if target.startswith("/") else f"xl/{target}")
+    except KeyError:
+        return b""
 
 
 def _read_bytes(file: TableFile) -> io.BytesIO:

@@ -16,7 +16,7 @@ from typing import IO, Any
 import xlsxwriter
 from xlsxwriter.exceptions import FileCreateError
 
-from agentraft_ray._util.tables.workbooks import RESULTS_SHEET
+from agentraft_ray._util.tables.workbooks import LONG_LISTS_SHEET, RESULTS_SHEET
 from agentraft_ray.batch._columns.column_types import ITEM, ColumnType, cell_at, cell_text
 from agentraft_ray.batch._columns.schema import Record
 from agentraft_ray.batch._exporting.result_table import ResultTable
@@ -38,8 +38,8 @@ _MAX_WIDTH = 60
 class Workbook:
     """A workbook that is written row by row.
 
-    A list appears as its length. In its own sheet, each item has the numbers of its row and of any
-    outer items.
+    A list appears as JSON in the first sheet, from which it is read back, and as its length in the
+    others. In its own sheet, each item has the numbers of its row and of any outer items.
 
     Args:
         labels: The input columns that identify a row to a reader, which every sheet repeats.
@@ -89,6 +89,8 @@ class _Sheet:
     ) -> None:
         self._book = book
         self._columns = list(kind.columns())
+        self._is_first = not name
+        self._long_lists = 0
         self.size = 0
         title = re.sub(r"[\[\]:*?/\\']", "_", name or RESULTS_SHEET)[-_MAX_NAME_CHARS:]
         # Excel reserves the name "History".
@@ -124,7 +126,25 @@ class _Sheet:
     def _cells(self, value: Any) -> Iterator[tuple[Any, int]]:
         for path, column in self._columns:
             cell = cell_at(value, path)
-            yield len(cell) if column.name == "list" and cell is not None else cell, column.scale
+            if column.name == "list" and cell is not None:
+                cell = self._list_text(cell) if self._is_first else len(cell)
+            yield cell, column.scale
+
+    def _list_text(self, items: list[Any]) -> str:
+        """Return the JSON of a list, or a reference to a hidden sheet if it exceeds a cell."""
+        text = cell_text(items) or ""
+        if _fits_cell(text):
+            return text
+        if not self._long_lists:
+            self._book.add_worksheet(LONG_LISTS_SHEET).hide()
+        sheet = self._book.get_worksheet_by_name(LONG_LISTS_SHEET)
+        reference = f"{len(items):,} items (long list {self._long_lists + 1})"
+        size = _MAX_CELL_CHARS // 2  # Excel counts some characters twice.
+        parts = [text[start : start + size] for start in range(0, len(text), size)]
+        for at, part in enumerate([reference, *parts]):
+            sheet.write_string(self._long_lists, at, part)
+        self._long_lists += 1
+        return reference
 
     def _append(self, cells: Iterable[tuple[Any, int]]) -> None:
         """Write a row of values, each with the decimal places of its column."""
@@ -162,7 +182,7 @@ class _Sheet:
                 self._write_text(at, cell_text(value) or str(value))
 
     def _write_text(self, at: int, text: str) -> None:
-        if len(text.encode("utf-16-le")) > 2 * _MAX_CELL_CHARS:
+        if not _fits_cell(text):
             raise self._too_large(at, f"{_MAX_CELL_CHARS:,} characters per cell")
         # With the format "@", text stays text when its cell is edited. Headers use their row's.
         style = self._format("@") if self.size else None
@@ -179,6 +199,10 @@ class _Sheet:
             f"{self._headers[at]!r} of the sheet {self._sheet.name!r}. Export to Parquet, JSONL or "
             "CSV, round the field, or select fewer rows or inputs."
         )
+
+
+def _fits_cell(text: str) -> bool:
+    return len(text.encode("utf-16-le")) <= 2 * _MAX_CELL_CHARS
 
 
 def _unique(name: str, others: Iterable[str]) -> str:

@@ -300,7 +300,7 @@ class RowReader:
         """
         rows = self._rough_total() if self.total is None else self.total
         sizes = []
-        for record in self._ahead:
+        for record in (it for it in self._ahead if not isinstance(it, Unreadable)):
             with contextlib.suppress(AgentRaftError):
                 cells = with_locations(_cell(dict(_as_mapping(self._select_columns(record)))))
                 sizes.append(len(encode_output(cells, TASK_INPUTS)))

@@ -141,11 +141,15 @@ async def test_workbook_has_a_sheet_for_each_list(tmp_path: Path) -> None:
         with pytest.raises(InvalidConfig, match="not written by batch"):
             await batch.export(tmp_path / "own.xlsx")
     day = dt.datetime.fromisoformat("2026-10-01")
+    lines = (
+        '[{"text": "=1+1", "amount": "0.10", "tags": ["a", "b"]}, '
+        '{"text": "007", "amount": "0.2", "tags": []}]'
+    )
     assert sheets(tmp_path / "out.xlsx") == {
         "results": [
             ("row", "id", "totals.net", "totals.day", "totals.time", "lines", "status", "reason"),
-            (1, 0, 0.3, day, "09:30:00", 2, "succeeded", None),
-            (2, 1, None, None, None, 0, "succeeded", None),
+            (1, 0, 0.3, day, "09:30:00", lines, "succeeded", None),
+            (2, 1, None, None, None, "[]", "succeeded", None),
         ],
         "lines": [
             ("id", "row", "lines #", "text", "amount", "tags"),

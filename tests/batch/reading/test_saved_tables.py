@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import csv
 import datetime as dt
+import json
 import random
 import re
 import zipfile
@@ -50,6 +51,7 @@ def saved(folder: Path, text: str, name: str = "in.csv", encoding: str = "utf-8"
         'ID,Text\r1,"Späť, again"\r2,Wrong size\r',
         '\n,\nid,text\n1,"Späť, again"\n,\n \n2,Wrong size\n , \n,,,\n',
         "id;text;;\n1;Späť, again;;\n2;Wrong size;;\n",
+        "sep=|\nid|text\n1|Späť, again\n2|Wrong size\n",
         "sep=;\nid;text\n1;Späť, again\n2;Wrong size\n",
     ],
 )
@@ -64,6 +66,9 @@ def test_saved_table_gives_the_clean_rows(tmp_path: Path, text: str, encoding: s
         ("June\nid;text\n1;a\n", "got 'June'. If it is a title"),
         ("June\n\nid,text\n1,a\n", "got 'June'. If it is a title"),
         ("Printed,today,,\nid,a,b,c\n", "If it is a title"),
+        ("June;;05.01.2026\nid;text;due\n1;a;2\n", "If it is a title"),
+        ("June\nACME\nKöln\nid, text\n1, a\n", "If it is a title"),
+        ("id|text\n1|a\n", r"first line sep=\|"),
         ("Id,ID\n1,2\n", "Only one column .* 'id'"),
         ("id,a, a\n1,2,3\n", "must be unique"),
         ("", "empty file"),
@@ -80,6 +85,33 @@ def test_last_row_of_totals_is_no_data(tmp_path: Path) -> None:
     )
     assert (first["id"], second["id"]) == ("Total", "2")
     assert "a row of totals" in last.reason
+
+
+def test_totals_above_a_footer_are_no_data(tmp_path: Path) -> None:
+    text = "id;a;due\n1;b;2 EUR\n;Summe;2 EUR\n;;\nPrinted today;;\n"
+    _, totals, footer = records_of(saved(tmp_path, text))
+    assert "a row of totals" in totals.reason
+    assert footer["id"] == "Printed today"
+
+
+def test_commas_in_names_are_no_separators(tmp_path: Path) -> None:
+    path = saved(tmp_path, "Betrag, netto;Name, Vorname\n12,50;Meier, Hans\n")
+    assert records_of(path) == [{"Betrag, netto": "12,50", "Name, Vorname": "Meier, Hans"}]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ["Hallo, Welt", "noch eins", "eins, zwei, drei"],
+        ["Danke, es passt.", "Leider kaputt, bitte tauschen."],
+        ["ja, danke", "gut, passt", "nein"],
+        ["12,50", "3,10"],
+        ["gut", "gut, aber teuer"],
+    ],
+)
+def test_single_column_needs_no_quotes_around_commas(tmp_path: Path, cells: list[str]) -> None:
+    path = saved(tmp_path, "\r\n".join(["text", *cells]))
+    assert records_of(path) == [{"text": cell} for cell in cells]
 
 
 def test_single_column_and_unnamed_index_are_tables(tmp_path: Path) -> None:
@@ -114,6 +146,44 @@ def test_workbook_has_whole_numbers_and_no_empty_rows(tmp_path: Path) -> None:
         (4, {"id": 17, "total": 12.5}),
         (7, {"id": "007", "total": None}),
     ]
+
+
+def test_stray_cell_is_named_before_its_sheet_is_loaded(tmp_path: Path) -> None:
+    for stray_sheet in (0, 1):
+        with xlsxwriter.Workbook(tmp_path / f"{stray_sheet}.xlsx") as book:
+            sheets = [book.add_worksheet(), book.add_worksheet()]
+            sheets[0].write_column("A1", ["id", 1])
+            sheets[0].write_blank("Z999999", None, book.add_format({"bold": True}))
+            sheets[stray_sheet].write("E1048576", "x")
+    with pytest.raises(InvalidConfig, match="column E and row 1,048,576"):
+        records_of(tmp_path / "0.xlsx")
+    assert records_of(tmp_path / "1.xlsx") == [{"id": 1}]
+
+
+async def test_unreadable_row_causes_no_warning_about_classes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with coordinator_of(Step("never", lambda _: "")) as shop:
+        assert (await batch_of(shop, saved(tmp_path, "id,a\n1,2,3\n")).run()).failed == 1
+    assert "without the class" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_lists_in_a_workbook_come_back_as_answers(tmp_path: Path) -> None:
+    outputs = [[], ["a", "=ü"], [f"{number} 🙂 {'x ' * 500}" for number in range(70)]]
+
+    async def tags(ctx: StepContext) -> list[str]:
+        return outputs[int(ctx.task.id)]
+
+    async with coordinator_of(Step("tags", tags)) as shop:
+        batch = batch_of(shop, tickets(len(outputs)))
+        await batch.run()
+        await batch.export(path := tmp_path / "out.xlsx")
+        assert [json.loads(row["output"]) for row in records_of(path)] == outputs
+        again = batch_of(shop, path, name="again", answer_column="output")
+        await again.run()
+        assert "An answer is unmeasured" not in str(await again.report())
+        assert not await again.rows(wrong=True)
 
 
 def test_labelled_cases_may_be_a_spreadsheet(tmp_path: Path) -> None:
