@@ -27,6 +27,7 @@ class OutageNotice(msgspec.Struct, frozen=True):
     """A call that has found its service unavailable. It quotes no data.
 
     Attributes:
+        step: The call's step, or "" if the call still waits for its reply.
         error: The HTTP status, or else the class of the innermost exception.
         delay_s: The time until the call is tried again, or 0 if that is unknown.
     """

@@ -25,10 +25,11 @@ from agentraft_ray._providers.responses import (
     interpret,
 )
 from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._providers.silence import SilenceWatch
 from agentraft_ray._util.load import LoadNotice, is_near_timeout
 from agentraft_ray._util.model_errors import kind_of_response
 from agentraft_ray._util.outages import OVERLOADS, http_response_of, outage_of
-from agentraft_ray._util.running_step import blocked_submitter, thread_origin
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 
 T = TypeVar("T")
 
@@ -224,6 +225,7 @@ class Exchange:
         self.request = request
         self._timeout_s = timeout_s
         self._sent_at = 0.0
+        self._silence: SilenceWatch | None = None
         self.data: WireData = {}
         self.stream: StreamReader | None = None
         self.is_recorded = is_recorded
@@ -244,6 +246,8 @@ class Exchange:
         if (meter := get_inherited(current_meter)) is not None:
             pause_deadline()
             self._permit = await meter.admit(self)
+            if self.request.is_async and has_event_loop():
+                self._silence = SilenceWatch(self.request.base_url, meter.note_load)
         restart_deadline()
         self._sent_at = time.monotonic()
         return self._permit.sending() if self._permit else nullcontext()
@@ -318,11 +322,15 @@ class Exchange:
 
     def _note_latency(self) -> None:
         """Report the call as slow if its first data has arrived near its timeout."""
+        if self._silence is not None:
+            self._silence.note_reply()
         is_slow = is_near_timeout(time.monotonic() - self._sent_at, self._timeout_s)
         if is_slow and (meter := get_inherited(current_meter)) is not None:
             meter.note_load("slow")
 
     def _close(self, *, is_abandoned: bool) -> None:
+        if self._silence is not None:
+            self._silence.stop()
         with self._closing:
             if self._is_closed:
                 return

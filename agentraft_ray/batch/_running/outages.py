@@ -86,6 +86,8 @@ class OutageWatch:
 
 
 def _describe_service(step: str, error: str, run_id: str) -> str:
+    if not step:
+        return f"Rows are waiting for a reply. {error}"
     sentences = [
         f"Rows are waiting for an unavailable service in step {step!r}.",
         error,

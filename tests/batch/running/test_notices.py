@@ -229,6 +229,15 @@ async def test_stalled_batch_names_a_child_that_waits_for_its_service(
     assert "private" not in status.redacted_reason
 
 
+async def test_stalled_batch_names_a_server_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray._providers.silence._MIN_SILENCE_S", 0.05)
+    monkeypatch.setattr("agentraft_ray._providers.silence._SLOWEST_FACTOR", 0)
+    hang = Reply(text="Too late.", delay_s=600)
+    async with stalled(hang, 1, lambda it: it.reason, monkeypatch) as (_, status):
+        assert status.bottleneck == "outage"
+    assert status.reason.startswith("Rows are waiting for a reply. The service at 127.0.0.1:")
+
+
 async def test_stalled_batch_shows_its_overload_before_a_run_is_suspended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
