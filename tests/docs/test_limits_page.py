@@ -57,7 +57,7 @@ def limits_in_code() -> dict[str, Any]:
         "the output that is kept": "_folders.processes._KEPT_BYTES",
         "the characters in a line": "_util.tables.lines.MAX_LINE_CHARS",
         "a workbook": "_util.tables.workbooks._MAX_BYTES",
-        "the cells that an": "_util.tables.workbooks._MAX_EMPTY_CELLS",
+        "the cells that an": "_util.tables.stray_cells._MAX_EMPTY_CELLS",
         "the characters of the answers": "_cli.held_rows.MAX_HELD_CHARS",
         "the files in the input": "batch._reading.input_files.MAX_INPUT_FILES",
         "the rows in progress at first": "batch._running.concurrency.INITIAL_CONCURRENCY",

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import io
 import logging
-import re
-import xml.etree.ElementTree as ET
 import zipfile
 from collections.abc import Iterator
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.tables.base import Columns, Records, TableFile, is_blank, name_cells
+from agentraft_ray._util.tables.stray_cells import check_ods_sheets, check_xlsx_sheet
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["LONG_LISTS_SHEET", "RESULTS_SHEET", "read_workbook"]
@@ -24,8 +23,6 @@ RESULTS_SHEET = "results"
 LONG_LISTS_SHEET = "long lists (JSON)"
 """A hidden sheet of an export. A row has the text that stands for a list, and its JSON in parts."""
 
-_MAX_EMPTY_CELLS = 2_000_000
-_FILLED_CELL = re.compile(rb'<(?:\w+:)?c\s[^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>/]*>(?!</)')
 _MAX_BYTES = 256 * 1024**2  # A sheet is read whole.
 _MAX_EXACT_FLOAT = 2**53
 
@@ -43,84 +40,46 @@ def _read_cells(file: TableFile) -> Iterator[tuple[int, list[Any]]]:
     with importing_extra("Reading a workbook", "excel"):
         import python_calamine as calamine  # noqa: PLC0415
 
-    long_lists = {}
+    def load(sheet_name: str) -> Any:
+        if archive is not None:
+            check_xlsx_sheet(archive, sheet_name, file.name)
+        return book.get_sheet_by_name(sheet_name, load_merged_cells=False)
+
     try:
-        data = _read_bytes(file)
-        with calamine.CalamineWorkbook.from_filelike(data) as book:
+        data, archive = _read_file(file)
+        with calamine.CalamineWorkbook.from_filelike(io.BytesIO(data)) as book:
             visible = calamine.SheetVisibleEnum.Visible
             names = [sheet.name for sheet in book.sheets_metadata if sheet.visible == visible]
-            _check_extent(data, names[0], file.name)
-            sheet = book.get_sheet_by_name(names[0], load_merged_cells=False)
-            if LONG_LISTS_SHEET in book.sheet_names:
-                _check_extent(data, LONG_LISTS_SHEET, file.name)
-                rows = book.get_sheet_by_name(LONG_LISTS_SHEET, load_merged_cells=False).to_python()
-                long_lists = {row[0]: "".join(map(str, row[1:])) for row in rows}
-    except (
-        calamine.CalamineError,
-        zipfile.BadZipFile,
-        ET.ParseError,
-        IndexError,
-    ) as error:
+            sheet = load(names[0])
+            has_long_lists = LONG_LISTS_SHEET in book.sheet_names
+            list_rows = load(LONG_LISTS_SHEET).to_python() if has_long_lists else []
+    except (calamine.CalamineError, zipfile.BadZipFile, IndexError) as error:
         raise InvalidConfig(
             f"{file.name} must be a readable workbook, got: {error}. Save it without a password "
             'and without stray cells, or as "CSV UTF-8".'
         ) from error
     if names[1:] and names[0] != RESULTS_SHEET:
         _log.warning("Reading only the first sheet of %s, %r.", file.name, names[0])
+    long_lists = {row[0]: "".join(map(str, row[1:])) for row in list_rows}
     if sheet.start is not None:
         for number, cells in enumerate(sheet.iter_rows(), 1):
             yield number, [_plain_cell(long_lists.get(cell, cell)) for cell in cells]
 
 
-def _check_extent(data: io.BytesIO, sheet: str, name: str) -> None:
-    """Reject an .xlsx sheet with a far-off cell, because each empty cell before it takes memory."""
-    if not zipfile.is_zipfile(data):
-        return
-    with zipfile.ZipFile(data) as archive:
-        content = _read_sheet_xml(archive, sheet)
-    columns = {b"A"}
-    height = 0
-    for cell in _FILLED_CELL.finditer(content):
-        columns.add(cell[1])
-        height = max(height, int(cell[2]))
-    column = max(columns, key=lambda letters: (len(letters), letters)).decode()
-    width = sum((ord(letter) - ord("A") + 1) * 26**at for at, letter in enumerate(column[::-1]))
-    # The allowance grows with the data, so that a large table may have many empty cells.
-    if width * height > _MAX_EMPTY_CELLS + len(content):
-        raise InvalidConfig(
-            f"The sheet {sheet!r} of {name} must not have stray cells far from its table, got "
-            f"values up to column {column} and row {height:,}. Delete them."
-        )
-
-
-def _read_sheet_xml(archive: zipfile.ZipFile, sheet: str) -> bytes:
-    """Return the XML of a sheet, or nothing if the archive is not laid out like an .xlsx file."""
-    try:
-        # Expat limits the expansion of entities, and loads no external ones.
-        book = ET.fromstring(archive.read("xl/workbook.xml"))  # noqa: S314
-        links = ET.fromstring(archive.read("xl/_rels/workbook.xml.rels"))  # noqa: S314
-        entry = {it.get("name"): it for it in book.iterfind(".//{*}sheet")}[sheet]
-        link = {key.rpartition("}")[2]: value for key, value in entry.items()}["id"]
-        target = {it.get("Id"): it.attrib["Target"] for it in links}[link]
-        return archive.read(target[1:] if target.startswith("/") else f"xl/{target}")
-    except KeyError:
-        return b""
-
-
-def _read_bytes(file: TableFile) -> io.BytesIO:
+def _read_file(file: TableFile) -> tuple[bytes, zipfile.ZipFile | None]:
+    """Return the bytes of a workbook that is safe to open, and its archive unless it is .xls."""
     with file.open() as stream:
-        data = io.BytesIO(stream.read(_MAX_BYTES + 1))
-    size = len(data.getvalue())
-    if zipfile.is_zipfile(data):
-        with zipfile.ZipFile(data) as archive:
-            size = sum(member.file_size for member in archive.infolist())
-    if size > _MAX_BYTES:
+        data = stream.read(_MAX_BYTES + 1)
+    archive = zipfile.ZipFile(io.BytesIO(data)) if zipfile.is_zipfile(io.BytesIO(data)) else None
+    unpacked = sum(member.file_size for member in archive.infolist()) if archive else 0
+    if max(len(data), unpacked) > _MAX_BYTES:
         raise InvalidConfig(
             f"The workbook {file.name} must have at most {_MAX_BYTES // 1024**2} MiB when it is "
             'unpacked, got more. Save it as "CSV UTF-8", which has no such limit.'
         )
-    data.seek(0)
-    return data
+    if archive is not None:
+        check_ods_sheets(archive, file.name)
+    return data, archive
 
 
 def _plain_cell(cell: Any) -> Any:

@@ -486,8 +486,7 @@ def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
 def encode_answer(cell: Any) -> bytes | None:
     """Return the encoded known answer in a cell, or None if the cell is blank."""
     answer = _cell(cell)
-    is_blank = answer is None or (isinstance(answer, str) and not answer.strip())
-    return None if is_blank else encode_output(answer, TASK_INPUTS)
+    return None if is_blank([answer]) else encode_output(answer, TASK_INPUTS)
 
 
 def _as_mapping(record: Any) -> Mapping[Any, Any]:

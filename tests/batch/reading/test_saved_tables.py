@@ -155,9 +155,30 @@ def test_stray_cell_is_named_before_its_sheet_is_loaded(tmp_path: Path) -> None:
             sheets[0].write_column("A1", ["id", 1])
             sheets[0].write_blank("Z999999", None, book.add_format({"bold": True}))
             sheets[stray_sheet].write("E1048576", "x")
-    with pytest.raises(InvalidConfig, match="column E and row 1,048,576"):
+    with pytest.raises(InvalidConfig, match="column 5 and row 1,048,576"):
         records_of(tmp_path / "0.xlsx")
     assert records_of(tmp_path / "1.xlsx") == [{"id": 1}]
+
+
+@pytest.mark.parametrize("last_cell", ["", ' office:value-type="float" office:value="2"'])
+def test_stray_cell_of_an_open_document_is_named(tmp_path: Path, last_cell: str) -> None:
+    row = "<table:table-row{}>{}</table:table-row>"
+    one = '<table:table-cell office:value-type="float" office:value="1"/>'
+    gap = '<table:table-cell table:number-columns-repeated="4"/>'
+    rows = [
+        row.format(' table:number-rows-repeated="2"', one),
+        row.format(' table:number-rows-repeated="999997"', gap),
+        row.format("", f"{gap}<table:table-cell{last_cell}/>"),
+    ]
+    with zipfile.ZipFile(path := tmp_path / "in.ods", "w") as book:
+        book.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        book.writestr("META-INF/manifest.xml", "<manifest:manifest/>")
+        book.writestr("content.xml", f'<table:table table:name="A">{"".join(rows)}</table:table>')
+    if last_cell:
+        with pytest.raises(InvalidConfig, match="column 5 and row 1,000,000"):
+            records_of(path)
+    else:
+        assert records_of(path) == [{"1": 1}]
 
 
 async def test_unreadable_row_causes_no_warning_about_classes(

@@ -1,0 +1,68 @@
+"""Rejects a sheet with a far-off cell before it is loaded.
+
+calamine allocates every cell up to the last value, so a file of 5 KB could take gigabytes.
+"""
+
+from __future__ import annotations
+
+import re
+import xml.etree.ElementTree as ET
+import zipfile
+
+from agentraft_ray.errors import InvalidConfig
+
+__all__ = ["check_ods_sheets", "check_xlsx_sheet"]
+
+_MAX_EMPTY_CELLS = 2_000_000
+_XLSX_VALUE = re.compile(rb'<(?:\w+:)?c\s[^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>/]*>(?!</)')
+_ODS_TAG = re.compile(rb"<table:(?:covered-)?table(-row|-cell|)(\s[^>]*|/?)>")
+_ODS_REPEATS = re.compile(rb'-repeated="(\d{1,9})"')
+
+
+def check_xlsx_sheet(archive: zipfile.ZipFile, sheet: str, name: str) -> None:
+    """Check one sheet of an .xlsx file. Archives with another layout pass."""
+    try:
+        # Expat limits the expansion of entities, and loads no external ones.
+        book = ET.fromstring(archive.read("xl/workbook.xml"))  # noqa: S314
+        links = ET.fromstring(archive.read("xl/_rels/workbook.xml.rels"))  # noqa: S314
+        entry = {it.get("name"): it for it in book.iterfind(".//{*}sheet")}[sheet]
+        link = {key.rpartition("}")[2]: value for key, value in entry.items()}["id"]
+        target = {it.get("Id"): it.attrib["Target"] for it in links}[link]
+        content = archive.read(target[1:] if target.startswith("/") else f"xl/{target}")
+    except (KeyError, ET.ParseError):
+        return
+    columns = {b"A"}
+    height = 0
+    for cell in _XLSX_VALUE.finditer(content):
+        columns.add(cell[1])
+        height = max(height, int(cell[2]))
+    # The letters of a column are digits in base 26, from A for 1.
+    width = max(sum((code - 64) * 26**at for at, code in enumerate(it[::-1])) for it in columns)
+    _check(width, height, content, name)
+
+
+def check_ods_sheets(archive: zipfile.ZipFile, name: str) -> None:
+    """Check all sheets of an .ods file, which calamine loads together. Other archives pass."""
+    content = archive.read("content.xml") if "content.xml" in archive.namelist() else b""
+    row = column = width = 0
+    for tag in _ODS_TAG.finditer(content):
+        count = int(found[1]) if (found := _ODS_REPEATS.search(tag[2])) else 1
+        if tag[1] == b"-cell":
+            column += count
+            if b"value-type=" in tag[2]:
+                width = max(width, column)
+                _check(width, row, content, name)
+        elif tag[1] == b"-row":
+            row += count
+            column = 0
+        else:
+            row = width = 0
+
+
+def _check(width: int, height: int, content: bytes, name: str) -> None:
+    # The allowance grows with the data, so that a large table may have many empty cells.
+    if width * height > _MAX_EMPTY_CELLS + len(content):
+        raise InvalidConfig(
+            f"{name} must not have stray cells far from its table, got values up to column "
+            f"{width:,} and row {height:,}. Delete them."
+        )
