@@ -113,25 +113,26 @@ def read_delimited(file: TableFile, columns: Columns, default_separator: str) ->
             break
         start.append(line)
     header = "".join(start)
-    separator = stated[1] if stated else _find_separator(header, default_separator)
-    if not separator:
+    separator = stated[1] if stated else _find_separator(header, default_separator, columns)
+    if not (separator or columns.is_verbatim):
         below = [*itertools.islice(lines, _TITLE_LINES)]
         _check_single_column(file.name, header.strip(), "".join(below), default_separator)
         start += below
         # A spreadsheet that separates with semicolons does not quote a cell for its commas.
-        keeps_default = columns.is_verbatim or default_separator == "\t"
-        separator = default_separator if keeps_default else _NO_SEPARATOR
-    rows = _read_rows(itertools.chain(start, lines), separator, file.name, columns)
+        separator = "\t" if default_separator == "\t" else _NO_SEPARATOR
+    rows = _read_rows(
+        itertools.chain(start, lines), separator or default_separator, file.name, columns
+    )
     for _, names in itertools.islice(rows, 1):
         yield from name_cells(rows, names, file.name, columns)
         return
     raise InvalidConfig(f"{file.name} must start with a header, got an empty file.")
 
 
-def _find_separator(header: str, default: str) -> str:
+def _find_separator(header: str, default: str, columns: Columns) -> str:
     """Return the separator of a header, or "" if it has only one name."""
     plain = _QUOTED.sub("", header)
-    if "\t" in plain or ";" in plain:
+    if ("\t" in plain or ";" in plain) and not columns.is_verbatim:
         plain = plain.replace(", ", "")  # Such a comma is part of a name, as in "Amount, net".
     separator = "\t" if default == "\t" and "\t" in plain else max(_SEPARATORS, key=plain.count)
     return separator if separator in plain else ""

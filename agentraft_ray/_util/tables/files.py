@@ -9,7 +9,8 @@ from agentraft_ray._util.object_stores import open_object, remote_url
 from agentraft_ray._util.tables.arrow import read_parquet
 from agentraft_ray._util.tables.base import Columns, Records, TableFile, is_blank, reporting_damage
 from agentraft_ray._util.tables.delimited import read_delimited
-from agentraft_ray._util.tables.json_rows import is_json_array, read_json
+from agentraft_ray._util.tables.json_arrays import is_json_array
+from agentraft_ray._util.tables.json_rows import read_json
 from agentraft_ray._util.tables.lines import is_compressed
 from agentraft_ray._util.tables.workbooks import read_workbook
 

@@ -7,9 +7,10 @@ import re
 from collections.abc import Iterator
 from typing import IO
 
-from agentraft_ray._util.tables.lines import MAX_LINE_CHARS
+from agentraft_ray._util.tables.base import TableFile
+from agentraft_ray._util.tables.lines import MAX_LINE_CHARS, open_lines
 
-__all__ = ["array_items", "starts_array"]
+__all__ = ["array_items", "is_json_array"]
 
 _READ_CHARS = 64 * 1024
 _BLANKS = re.compile(r"[ \t\r\n]*")
@@ -70,9 +71,10 @@ class _Window:
                 raise ValueError(problem)
 
 
-def starts_array(stream: IO[str]) -> bool:
-    """Return whether a text starts like a JSON array."""
-    return _Window(stream).peek() == "["
+def is_json_array(file: TableFile) -> bool:
+    """Return True if a file starts like a JSON array."""
+    with open_lines(file) as text:
+        return _Window(text).peek() == "["
 
 
 def array_items(stream: IO[str]) -> Iterator[str]:

@@ -8,18 +8,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from agentraft_ray._util.tables.base import Columns, Records, TableFile, Unreadable
-from agentraft_ray._util.tables.json_arrays import array_items, starts_array
+from agentraft_ray._util.tables.json_arrays import array_items
 from agentraft_ray._util.tables.lines import MAX_LINE_CHARS, LongLine, open_lines, read_lines
 
-__all__ = ["is_json_array", "read_json"]
+__all__ = ["read_json"]
 
 _FLOAT_DIGITS = 17  # A program that prints a float needs no more digits.
-
-
-def is_json_array(file: TableFile) -> bool:
-    """Return True if a file starts like a JSON array."""
-    with open_lines(file) as text:
-        return starts_array(text)
 
 
 def read_json(file: TableFile, columns: Columns, *, is_array: bool) -> Records:

@@ -23,7 +23,7 @@ from agentraft_ray._util.tables.arrow import arrow_records, open_parquet
 from agentraft_ray._util.tables.base import DAMAGE, Columns, TableFile, Unreadable, reporting_damage
 from agentraft_ray._util.tables.extension_types import check_extension_types, list_arrow_fields
 from agentraft_ray._util.tables.files import FORMATS, read_table, table_format, table_suffix
-from agentraft_ray._util.tables.json_rows import is_json_array
+from agentraft_ray._util.tables.json_arrays import is_json_array
 from agentraft_ray._util.tables.lines import MAX_LINE_CHARS, is_compressed, open_lines
 from agentraft_ray._util.text_files import NotText
 from agentraft_ray._values.file import File

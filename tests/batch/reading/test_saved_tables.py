@@ -114,6 +114,16 @@ def test_single_column_needs_no_quotes_around_commas(tmp_path: Path, cells: list
     assert records_of(path) == [{"text": cell} for cell in cells]
 
 
+@pytest.mark.parametrize(
+    ("text", "record"),
+    [("a|b\n1|2\n", {"a|b": "1|2"}), ("a, b, c;d\n1,2,3\n", {"a": "1", " b": "2", " c;d": "3"})],
+)
+def test_batch_of_an_earlier_release_keeps_its_columns(
+    tmp_path: Path, text: str, record: dict[str, str]
+) -> None:
+    assert [*read_table(file_at(saved(tmp_path, text)), Columns(is_verbatim=True))] == [(2, record)]
+
+
 def test_single_column_and_unnamed_index_are_tables(tmp_path: Path) -> None:
     texts = records_of(saved(tmp_path, 'text\n"a, b"\n"c\nd, e"\nf; g\n'))
     assert [row["text"] for row in texts] == ["a, b", "c\nd, e", "f; g"]
