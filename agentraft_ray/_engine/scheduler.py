@@ -53,6 +53,7 @@ from agentraft_ray._protocol.messages import (
     Verify,
 )
 from agentraft_ray._protocol.records import (
+    CallRecorded,
     RunFinished,
     RunParked,
     StepCommitted,
@@ -70,8 +71,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipe
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
-from agentraft_ray.checkpoint._log.folder_bases import RunBlobs
-from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
+from agentraft_ray.checkpoint._log.outputs import History, RunOutputs
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import describe_for_log, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -83,6 +83,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunStore,
 )
 from agentraft_ray.errors import OutputMismatch, StoreError
+from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
@@ -149,9 +150,7 @@ class ActiveRun:
         self.batch = batch_of(state.run_id)
         self.hosted = hosted
         self.state = state
-        self.task = task_copy(
-            state.task, RunBlobs(store, cipher, state.run_id).keeper()
-        )  # a copy for the rules that the scheduler runs inline
+        self.task: Task | None = None  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.machine.sources = hosted.sources
         self.machine.code = hosted.compiled.reached_code
@@ -178,6 +177,17 @@ class ActiveRun:
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
 
+    def _keep_output(
+        self, record: StepCommitted, position: int, blobs: Iterable[tuple[bytes, bytes]]
+    ) -> None:
+        """Cache a committed output in place of the calls that its verifier has needed."""
+        self.outputs.forget_calls()
+        data = record.output.data
+        if data is None:
+            data = next((blob for digest, blob in blobs if digest == record.output.digest), None)
+        if data is not None:
+            self.outputs.keep(record.certificate.step, position, data)
+
     def on_appended(self, answer: AppendAnswer) -> tuple[Sequence[AnyCommand], int]:
         """Process the store's confirmation of a write.
 
@@ -196,17 +206,13 @@ class ActiveRun:
         for record in ready.decided:
             if counter is not None:
                 counter.note(self.state, record)
-            if type(record) is StepCommitted:
+            if type(record) is CallRecorded:
+                self.outputs.keep_call(position, ready.records[position - ready.index])
+            elif type(record) is StepCommitted:
                 commits += 1
-                data = record.output.data
-                if data is None:
-                    data = next(
-                        (blob for digest, blob in ready.blobs if digest == record.output.digest),
-                        None,
-                    )
-                if data is not None:
-                    self.outputs.keep(record.certificate.step, position, data)
+                self._keep_output(record, position, ready.blobs)
             elif type(record) is RunFinished or type(record) is RunParked:
+                self.outputs.forget_calls()
                 if not self.state.task.node:  # The run of its graph reports the cause.
                     _log_end(self.run_id, record)
                 if (hook := self.hosted.on_first_success) is not None and _is_clean_success(
@@ -377,6 +383,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         except OutputMismatch as error:
             return hosted.validate_verdict(type_mismatch_verdict(error))
         history = History(run.outputs, step, {})
+        run.task = run.task or run.outputs.task()
         request = VerifyInput(
             run.task,
             hosted.steps[step],

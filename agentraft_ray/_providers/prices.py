@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, lru_cache
 from types import MappingProxyType
 from typing import Any
 
@@ -20,6 +20,7 @@ from agentraft_ray._providers.registry import OPENAI_DECISIONS, PROVIDERS, VLLM
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.tiers import JOB_PRICE_SHARE, JOB_TIER
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.copies import changed
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
@@ -101,7 +102,7 @@ class ModelPricing:
         served = "" if self.provider == "bedrock" else usage.model
         # OpenAI's replies in a job report the standard tier.
         reported_tier = None if self.tier == JOB_TIER else usage.service_tier
-        named = replace(
+        named = changed(
             usage,
             provider=self.provider,
             model=served or self.model,
@@ -231,6 +232,9 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         if count
     ]
     model = model.removeprefix("models/")
+    seller = _seller(usage)
+    if not _is_listed(catalogue, model, **seller):
+        return None
     try:
         used = catalogue.Usage(
             input_tokens=usage.input_tokens,
@@ -239,7 +243,7 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
             cache_write_tokens=usage.cache_write_tokens,
             **{unit: count for unit, _, count in extras},
         )
-        found = catalogue.calc_price(used, model, price_context=context or None, **_seller(usage))
+        found = catalogue.calc_price(used, model, price_context=context or None, **seller)
     except (LookupError, ValueError):
         return None
     share = 1.0
@@ -254,6 +258,16 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         return None
     # The catalogue returns 0 for a model without a price.
     return share * float(found.total_price) or None
+
+
+@lru_cache(maxsize=1024)
+def _is_listed(catalogue: Any, model: str, **seller: str) -> bool:
+    """Return whether the catalogue knows a model. It caches only the lookups that succeed."""
+    try:
+        catalogue.calc_price(catalogue.Usage(input_tokens=1), model, **seller)
+    except (LookupError, ValueError) as error:
+        return not isinstance(error, LookupError)
+    return True
 
 
 def _seller(usage: ModelUsage) -> dict[str, str]:
