@@ -27,6 +27,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, is_single_run
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
@@ -332,7 +333,7 @@ class CoordinatorActor(ControlledActor):
 
     async def read_blob(self, run_id: str, digest: bytes) -> bytes | None:
         """Return a blob of a run or its ancestors to an isolated step, or None if it is missing."""
-        return await asyncio.to_thread((await self._active_outputs(run_id)).blobs, digest)
+        return await runtime_threads.run((await self._active_outputs(run_id)).blobs, digest)
 
     async def read_commit(self, run_id: str, position: int) -> bytes:
         """Return the output of the commit at a log position to an isolated step."""

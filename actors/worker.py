@@ -35,7 +35,6 @@ from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.secret_variables import is_secret_variable
-from agentraft_ray._values.shared_content import blob_sources
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
@@ -539,7 +538,7 @@ class CoordinatorBlobs(RunBlobs):
 class CoordinatorOutputs(LoggedOutputs):
     """The committed outputs of one run, fetched from its coordinator instead of the store."""
 
-    __slots__ = ("__weakref__", "_request")
+    __slots__ = ("_request",)
 
     def __init__(self, run_id: str, compiled: CompiledPipeline, fetch: Fetch) -> None:
         super().__init__(
@@ -549,16 +548,11 @@ class CoordinatorOutputs(LoggedOutputs):
             LoggedRuns(InMemoryCheckpointStore, NoCipher()),
         )
         self._request = fetch
-        blob_sources.add(self)
 
     @property
     def blobs(self) -> RunBlobs:
         """A reader for the captured files of the run's folders."""
         return CoordinatorBlobs(self._run_id, self._request)
-
-    def find_blob(self, run_id: str, digest: bytes) -> bytes | None:
-        """Return a blob of this run, or None. This implements `BlobSource`."""
-        return self.blobs(digest) if run_id == self._run_id else None
 
     def stored_output(self, payload: Payload, position: int) -> bytes:
         """Fetch an encoded output; see `RunOutputs.stored_output`."""
