@@ -10,6 +10,7 @@ import functools
 import itertools
 import json
 import logging
+import os
 import resource
 import time
 from collections.abc import Awaitable, Callable
@@ -122,6 +123,16 @@ async def options() -> object:
     return await error_of(ask)
 
 
+@names("at most 100,000 characters")
+async def answer() -> object:
+    async def ask(ctx: StepContext) -> None:
+        await ctx.ask("Why?")
+
+    async with wrap(Step("ask", ask), store="memory") as coordinator:
+        waiting = await coordinator.run(Task("Work"))
+        return await coordinator.answer(waiting.run_id, "x" * 100_001)
+
+
 @names("at most 64 MiB")
 async def reply() -> object:
     async with BrokenServer("flood").running() as server:
@@ -184,6 +195,25 @@ async def folder_bytes() -> object:
     return Folder("project")
 
 
+@names("50,000")
+async def folder_entries() -> object:
+    if not Path("crowded").exists():
+        Path("crowded").mkdir()
+        Path("crowded/0").touch()
+        for number in range(1, 50_001):  # A link costs less than a new file.
+            os.link("crowded/0", f"crowded/{number}")
+    return Folder("crowded")
+
+
+@names("16,384 columns")
+async def workbook_columns() -> object:
+    row = {f"field{number}": 1 for number in range(16_385)}
+    async with wrap(Step("step", lambda ctx: row), store="memory") as coordinator:
+        batch = coordinator.batch([{"id": 1}], name="table", goal="Work").aio
+        await batch.run()
+        return await batch.export("results.xlsx")
+
+
 @names("256 MiB")
 async def workbook() -> object:
     return await run_batch(sparse("table.xlsx", 256 * MIB + 1, b"PK\x03\x04"))
@@ -196,7 +226,7 @@ async def table_line() -> object:
 
 async def run_batch(path: Path) -> object:
     async with wrap(Step("step", lambda ctx: 1), store="memory") as coordinator:
-        return await coordinator.batch(path, name="table", goal="Work").run()
+        return await coordinator.batch(path, name="table", goal="Work").aio.run()
 
 
 @names("134,217,728")

@@ -96,8 +96,9 @@ class _Sheet:
         # Excel reserves the name "History".
         self._sheet = book.add_worksheet(_unique(title, ["history", *book.sheetnames]))
         self._headers = list(first)
+        taken = {header.lower() for header in first}
         for path, _ in self._columns:
-            self._headers.append(_unique(".".join(path) or name, self._headers))
+            self._headers.append(_claim(".".join(path) or name, taken))
         self._widths = [_MIN_WIDTH] * len(self._headers)
         self._formats: dict[str, Any] = {}
         self._sheet.set_row(0, None, book.add_format({"bold": True, "bottom": 1}))
@@ -206,10 +207,15 @@ def _fits_cell(text: str) -> bool:
 
 
 def _unique(name: str, others: Iterable[str]) -> str:
-    taken = {other.lower() for other in others}
+    return _claim(name, {other.lower() for other in others})
+
+
+def _claim(name: str, taken: set[str]) -> str:
+    """Return a variant of `name` that is not among the lowercase names in `taken`, and add it."""
     found = name
     number = 1
     while found.lower() in taken:
         number += 1
         found = f"{name[: _MAX_NAME_CHARS - 6]} {number}"
+    taken.add(found.lower())
     return found
