@@ -27,6 +27,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, is_single_run
 from agentraft_ray._util.load import LoadNotice
 from agentraft_ray._util.retries import retry
@@ -67,6 +68,7 @@ from agentraft_ray.checkpoint._encryption import cipher_from_key
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.checkpoint._log.notices import Notice
+from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.coordinator._notify.notifier import Notifier
@@ -326,13 +328,26 @@ class CoordinatorActor(ControlledActor):
 
         Isolated steps use this call because they have no access to the store.
         """
+        outputs = await self._active_outputs(run_id)
+        return encode(outputs.state.task) if step < 0 else (await outputs.fetch([step]))[step]
+
+    async def read_blob(self, run_id: str, digest: bytes) -> bytes | None:
+        """Return a blob of a run or its ancestors to an isolated step, or None if it is missing."""
+        return await runtime_threads.run((await self._active_outputs(run_id)).blobs, digest)
+
+    async def read_commit(self, run_id: str, position: int) -> bytes:
+        """Return the output of the commit at a log position to an isolated step."""
+        outputs = await self._active_outputs(run_id)
+        return await outputs.fetch_payload((await outputs.fetch_record(position)).output, position)
+
+    async def _active_outputs(self, run_id: str) -> RunOutputs:
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
             raise AgentRaftError(
                 f"Run {run_id} is no longer active on this coordinator.", run_id=run_id
             )
-        return encode(live.state.task) if step < 0 else (await live.outputs.fetch([step]))[step]
+        return live.outputs
 
     async def record(self, run_id: str, called: bytes) -> bytes:
         """Append a running step's calls (an encoded `StepCalled`) to the run's log.
