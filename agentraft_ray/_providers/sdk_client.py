@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 from types import ModuleType
 from typing import Any, ClassVar
 from urllib.parse import parse_qsl
@@ -26,6 +27,9 @@ from agentraft_ray._util.open_files import raise_open_file_limit
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+
+_PLATFORM_HEADER = re.compile("x-stainless-(arch|async|os|package|runtime)", re.IGNORECASE)
+_to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
 
 
 class SdkClient:
@@ -62,6 +66,12 @@ class SdkClient:
         self._response_class = importlib.import_module(library).Response
         is_azure = "api-version" in parameters and self._sdk.api_key
         self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
+        # They only describe this machine, and three libraries would copy and check each of them.
+        self._omitted = {
+            name: package.Omit()
+            for name in self._sdk.default_headers
+            if _PLATFORM_HEADER.match(name)
+        }
 
     async def _post(
         self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
@@ -107,12 +117,15 @@ class SdkClient:
         connect_s = min(timeout_s, config.limits.connect_timeout_s)
         options = {
             "timeout": self._timeout_class(timeout_s, connect=connect_s),
-            "headers": self._headers | body.pop("extra_headers", {}),
+            "headers": self._omitted | self._headers | body.pop("extra_headers", {}),
         }
         try:
-            # With an absolute URL and its HTTP library's own class, the SDK converts neither.
+            # With an absolute URL, bytes and its HTTP library's class, the SDK converts nothing.
             response = await self._sdk.post(
-                self._base_url + path, body=body, cast_to=self._response_class, options=options
+                self._base_url + path,
+                content=_to_json(body).encode(),
+                cast_to=self._response_class,
+                options=options,
             )
         except Exception as error:
             if isinstance(error.__cause__, ReplyTooLarge):  # The SDK calls it a connection error.

@@ -408,7 +408,7 @@ def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
 
 
-@pytest.mark.parametrize("line", ["g1,extra", "g0", "broken"])
+@pytest.mark.parametrize("line", ['"g1","extra"', "g0", "broken"])
 def test_failed_row_that_left_the_input_does_not_fail_the_command(
     agentraft: Agentraft, project: Path, line: str
 ) -> None:

@@ -870,7 +870,7 @@ def test_verifier_command_forwards_help_and_exit_codes(agentraft: Agentraft, pro
     assert "No such command 'learn'" in agentraft("verifier", "learn", code=2).err
     assert (
         "missing.jsonl"
-        in agentraft("verifier", "train", str(project / "missing.jsonl"), "--out=model", code=1).err
+        in agentraft("verifier", "train", str(project / "missing.jsonl"), "--out=model", code=2).err
     )
 
 

@@ -113,7 +113,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
     Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
-    assert "Unicode" in agentraft(*command, "latin.jsonl", code=1).out
+    assert "must be UTF-8" in agentraft(*command, "latin.jsonl", code=2).err
     assert (
         "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
     )

@@ -283,9 +283,9 @@ async def test_blank_answer_in_a_file_is_no_label(tmp_path: Path) -> None:
     assert list(map(role, examples[1:3])) == [("delivery", 1, None), ("login", 10, False)]
 
 
-async def test_csv_file_is_rejected_with_the_expected_format(tmp_path: Path) -> None:
+async def test_table_with_other_columns_is_rejected(tmp_path: Path) -> None:
     (file := tmp_path / "rows.csv").write_text("text,output\nIt is late,delivery\n")
-    with pytest.raises(InvalidConfig, match="line 1: each line must be a JSON object"):
+    with pytest.raises(InvalidConfig, match="line 2: unknown keys text"):
         await data_of(files=[file])
 
 
