@@ -91,7 +91,6 @@ _PAGE_RECORDS = 5_000
 _OVERSTAY_SHARE = 0.05
 _MIN_OVERSTAY_S = 60
 
-_EXPORT = lua("export")
 _EXPORTED_FIELDS = ("label", "committed", "restored", "admission", "token", "last", "retention")
 _LOCK_POLL_S = 0.05
 _LOCK = lua("archiver_lock")
@@ -323,16 +322,25 @@ class Archiver:
 
     async def export(self, candidates: Sequence[ListedRun]) -> list[Exported]:
         """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
+
+        async def fetch(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for position, meta in candidates:
+                keys = self._keys.run(position.run_id)
+                pipeline.hmget(keys.meta, _EXPORTED_FIELDS).pttl(keys.meta).hgetall(keys.blobs)
+                for start in range(0, meta.index, _PAGE_RECORDS):
+                    pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
+            return list(await pipeline.execute())
+
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
-        replies = await self._read_runs([position.run_id for position, _ in candidates])
+        replies = iter(await self._calls.read(fetch, ""))
         found = []
         for position, meta in candidates:
-            (label, committed, restored, *ending), ttl_ms, flat, records = replies[position.run_id]
+            (label, committed, restored, *ending), ttl_ms, blobs = itertools.islice(replies, 3)
             end = RunEnd(*(value or b"" for value in ending))
-            blobs = dict(zip(flat[::2], flat[1::2], strict=True))
-            for start in range(_PAGE_RECORDS, meta.index, _PAGE_RECORDS):
-                records += await self._read_records(position.run_id, start)
-            del records[meta.index :]
+            records = [
+                record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
+            ]
             size = sum(map(len, records)) + sum(map(len, blobs.values()))
             if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
                 fields = (label or b"", committed and int(committed), restored or b"")
@@ -352,30 +360,6 @@ class Archiver:
                 hold = (batch, log_s) if holders else ("", -1.0)
                 found.append(Exported(run, end, max(retention_s, 1), hold))
         return found
-
-    async def _read_runs(self, run_ids: Sequence[str]) -> dict[str, Any]:
-        """Return each run's reply of `export.lua`. redis-py's cost is mostly that of a command."""
-        connections = (await self._calls.loop_state()).connections
-        by_slot: dict[int, dict[str, tuple[str, ...]]] = {}
-        for run_id in run_ids:
-            keys = self._keys.run(run_id)
-            slot = by_slot.setdefault(connections.slot(keys.meta), {})
-            slot[run_id] = (keys.meta, keys.log, keys.blobs)
-        arguments = (_PAGE_RECORDS - 1, *_EXPORTED_FIELDS)
-        replies = await asyncio.gather(
-            *(
-                self._calls.run_script(_EXPORT, [*itertools.chain(*runs.values())], arguments)
-                for runs in by_slot.values()
-            )
-        )
-        return dict(zip(itertools.chain(*by_slot.values()), itertools.chain(*replies), strict=True))
-
-    async def _read_records(self, run_id: str, start: int) -> list[bytes]:
-        log = self._keys.run(run_id).log
-        records: list[bytes] = await self._calls.read(
-            lambda client: client.lrange(log, start, start + _PAGE_RECORDS - 1), log
-        )
-        return records
 
     # --- Writing one file ---
 
