@@ -46,6 +46,8 @@ _QUEUE_BATCH = 1_000
 _MAX_ARCHIVE_READS = 4
 # Connections that reads must leave free: for the writer, the durability check, and leases.
 _RESERVED = 3
+_CANCEL_AGAIN_S = 0.02
+_RELEASE_ITERATIONS = 20
 
 
 @dataclass(slots=True)
@@ -359,14 +361,24 @@ async def _await_cancellable(call: Callable[..., Awaitable[T]], *args: Any) -> T
     try:
         result = await asyncio.shield(task)
     except asyncio.CancelledError:
-        task.cancel()
-        await asyncio.wait([task])
+        await _cancel(task)
         raise
     if isinstance(result, RuntimeError):
         raise as_lost(result) from None
     if isinstance(result, Exception):
         raise result
     return result[0]
+
+
+async def _cancel(task: asyncio.Task[Any]) -> None:
+    """Cancel a call until it ends. A blocking read that has swallowed it would wait for seconds."""
+    while task.cancel():
+        await asyncio.wait([task], timeout=_CANCEL_AGAIN_S)
+        # On a busy loop, the timer may expire while the call is still releasing its connection.
+        for _ in range(_RELEASE_ITERATIONS):
+            if task.done():
+                return
+            await asyncio.sleep(0)
 
 
 async def _closing(*connections: ServerConnections) -> AsyncGenerator[None, None]:

@@ -25,7 +25,6 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import evaluate
 from benchmarks.harness.processes import peak_rss_bytes
 
-MODULE = "benchmarks.performance.interfaces.pipelines"
 GOAL = "Do the work"
 FAULT = "refusal"
 _COMMAND = (sys.executable, "-m", "agentraft_ray")
@@ -33,6 +32,10 @@ _SERVED = ("chain_2", "chain_20", "chain_200", "calls", "effects", "children", "
 _POLL_S = 0.05
 
 Inputs = Mapping[str, Any]
+
+
+def _path(pipeline: str) -> str:
+    return f"{__package__}.{'graph' if pipeline == 'nodes' else 'pipelines'}:{pipeline}"
 
 
 class PythonDriver:
@@ -45,7 +48,7 @@ class PythonDriver:
     def coordinator(self, pipeline: str) -> Coordinator:
         """Return the coordinator of a pipeline, which all sizes share."""
         if pipeline not in self._coordinators:
-            self._coordinators[pipeline] = wrap(f"{MODULE}:{pipeline}", cluster=self._cluster)
+            self._coordinators[pipeline] = wrap(_path(pipeline), cluster=self._cluster)
         return self._coordinators[pipeline]
 
     def open_batch(self, pipeline: str, table: Path) -> Batch:
@@ -89,7 +92,7 @@ class PythonDriver:
     def evaluate(self, table: Path) -> None:
         """Inject one fault into each task."""
         options: dict[str, Any] = {"id_column": "id", "goal": GOAL, "cluster": self._cluster}
-        asyncio.run(evaluate(f"{MODULE}:reply", table, faults=[FAULT], **options))
+        asyncio.run(evaluate(_path("reply"), table, faults=[FAULT], **options))
 
     def close(self) -> None:
         """Close the coordinators."""
@@ -125,16 +128,16 @@ class CommandLineDriver:
     def run(self, pipeline: str, inputs: Inputs) -> None:
         """Run one task."""
         options = [f"--input={name}={json.dumps(value)}" for name, value in inputs.items()]
-        self._call("run", f"{MODULE}:{pipeline}", "--goal", GOAL, *options)
+        self._call("run", _path(pipeline), "--goal", GOAL, *options)
 
     def edit(self, directory: Path) -> None:
         """Capture a directory, and run a step that edits it."""
-        self._call("run", f"{MODULE}:folder", "--goal", GOAL, f"--folder=repo={directory}")
+        self._call("run", _path("folder"), "--goal", GOAL, f"--folder=repo={directory}")
 
     def run_batch(self, pipeline: str, table: Path) -> None:
         """Run a batch to its end."""
         options = ("--name", table.stem, "--id-column", "id", "--goal", GOAL)
-        self._call("batch", "run", f"{MODULE}:{pipeline}", table, *options)
+        self._call("batch", "run", _path(pipeline), table, *options)
 
     def export(self, pipeline: str, table: Path) -> None:
         """Export a finished batch as a workbook."""
@@ -151,7 +154,7 @@ class CommandLineDriver:
     def evaluate(self, table: Path) -> None:
         """Inject one fault into each task."""
         options = ("--id-column", "id", "--goal", GOAL, "--fault", FAULT, "--yes")
-        self._call("eval", f"{MODULE}:reply", "--tasks", table, *options)
+        self._call("eval", _path("reply"), "--tasks", table, *options)
 
 
 class HttpDriver:
@@ -197,7 +200,7 @@ class HttpDriver:
 @contextmanager
 def served() -> Iterator[HttpDriver]:
     """Start a server on the store of the current directory."""
-    served = "".join(f'{name} = "{MODULE}:{name}"\n' for name in (*_SERVED, "prompt"))
+    served = "".join(f'{name} = "{_path(name)}"\n' for name in (*_SERVED, "prompt"))
     Path("server.toml").write_text(f"[serve.pipelines]\n{served}")
     command = [*_COMMAND, "serve", "--config=server.toml", "--port=0", "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:  # noqa: S603

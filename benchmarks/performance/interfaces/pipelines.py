@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypedDict
-
-from langgraph.graph import END, START, StateGraph
 
 from agentraft_ray import Pipeline, Step, StepContext, SyncStepContext, Vote, edits, llm
-from agentraft_ray.agents import langgraph
 from benchmarks.performance.rows.job import PROMPT, Address, is_copied
 
 _POLL_S = 0.3
@@ -22,12 +18,6 @@ class Line:
 
     text: str
     amount: int
-
-
-class Count(TypedDict):
-    """The state of the graph."""
-
-    left: int
 
 
 async def _reply(_: StepContext) -> str:
@@ -91,33 +81,12 @@ async def _pay(ctx: StepContext) -> str:
     return "The order is paid."
 
 
-def _count_down(state: Count) -> Count:
-    return {"left": state["left"] - 1}
-
-
-def _is_one_less(output: Count, state: Count) -> bool:
-    return output["left"] == state["left"] - 1
-
-
-def _graph() -> Step:
-    builder = StateGraph(Count).add_node("count", _count_down).add_edge(START, "count")
-    builder.add_conditional_edges("count", lambda state: "count" if state["left"] else END)
-    agent = langgraph(
-        builder.compile().with_config(recursion_limit=10_000),
-        prompt=lambda ctx: {"left": ctx.task.inputs["size"]},
-        output="left",
-        checks={"count": _is_one_less},
-    )
-    return Step("graph", agent)
-
-
 chain_2, chain_20, chain_200 = map(_chain, (2, 20, 200))
 reply = Step("reply", _reply, verifier=_names_a_day)
 calls = Step("calls", _call)
 effects = Step("effects", _act)
 children = Step("children", _delegate, children=[reply])
 vote = Step("vote", _read_lines, vote=Vote(["a", "b"]))
-nodes = _graph()
 folder = Step("folder", edits(_edit))
 prompt = Step("prompt", llm(PROMPT, output=Address, model="openai:a"), verifier=is_copied)
 approval = Step("approval", _reply, needs_approval=True)
