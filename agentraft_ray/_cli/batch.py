@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
+from agentraft_ray._cli.basics import APPROVAL, FAILED, INTERRUPTED, OK, STOPPED, SUSPENDED
 from agentraft_ray._cli.batch_audit import audit_command
 from agentraft_ray._cli.batch_compare import EXIT_CODES as COMPARISON_EXIT_CODES
 from agentraft_ray._cli.batch_compare import ComparisonReport, compare_command, report_options
@@ -51,18 +52,7 @@ from agentraft_ray._cli.options import (
     verifier_option,
     with_client,
 )
-from agentraft_ray._cli.output import (
-    APPROVAL,
-    FAILED,
-    INTERRUPTED,
-    OK,
-    STOPPED,
-    SUSPENDED,
-    Printer,
-    ago,
-    file_errors,
-    only_results_on_stdout,
-)
+from agentraft_ray._cli.output import Printer, ago, file_errors, only_results_on_stdout
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._protocol.records import OnReject, abbreviate

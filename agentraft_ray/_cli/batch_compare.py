@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK, STOPPED
 from agentraft_ray._cli.batch_audit import importable_coordinator
 from agentraft_ray._cli.options import (
     Command,
@@ -20,14 +21,7 @@ from agentraft_ray._cli.options import (
     store_suffix,
     with_client,
 )
-from agentraft_ray._cli.output import (
-    FAILED,
-    OK,
-    STOPPED,
-    Printer,
-    file_errors,
-    only_results_on_stdout,
-)
+from agentraft_ray._cli.output import Printer, file_errors, only_results_on_stdout
 from agentraft_ray._util.display import format_count
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch import AsyncBatch, BatchComparison

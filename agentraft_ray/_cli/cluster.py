@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.options import json_option, store_options
-from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._cli.output import Printer
 from agentraft_ray._util.display import duration_text, format_count
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.log_checks import check_logs
 from agentraft_ray._cli.options import given_store_options, json_option, store_options
-from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._cli.output import Printer
 from agentraft_ray._util.terminal import table_text
 
 if TYPE_CHECKING:

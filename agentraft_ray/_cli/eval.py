@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK, STOPPED
 from agentraft_ray._cli.coordinators import connect_or_launch, resolve_pipeline
 from agentraft_ray._cli.options import (
     RunOptions,
@@ -27,16 +28,7 @@ from agentraft_ray._cli.options import (
     verifier_option,
     with_client,
 )
-from agentraft_ray._cli.output import (
-    FAILED,
-    OK,
-    STOPPED,
-    Printer,
-    as_json,
-    echo,
-    file_errors,
-    only_results_on_stdout,
-)
+from agentraft_ray._cli.output import Printer, as_json, echo, file_errors, only_results_on_stdout
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.ray_jobs import require_permanent

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.options import pair
-from agentraft_ray._cli.output import FAILED, OK, Printer, echo
+from agentraft_ray._cli.output import Printer, echo
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.terminal import print_highlighted

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agentraft_ray._cli.basics import INTERRUPTED
 from agentraft_ray._cli.main import main
 from agentraft_ray._cli.options import open_client, store_options
-from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
 from agentraft_ray.cluster.kubernetes._job_protocol import (

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.options import open_client
-from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._cli.output import Printer
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.text_files import MAX_SAVED_BYTES, read_text_file

@@ -15,13 +15,11 @@ import msgspec
 
 from agentraft_ray._cli.basics import (
     APPROVAL,
-    EXIT_CODES,
     FAILED,
     INTERRUPTED,
     OK,
     STOPPED,
     SUSPENDED,
-    USAGE,
 )
 from agentraft_ray._protocol.records import abbreviate, waits_only_for_humans
 from agentraft_ray._result import RunResult
@@ -34,12 +32,6 @@ if TYPE_CHECKING:
     from agentraft_ray.client import WaitView
 
 __all__ = [
-    "APPROVAL",
-    "EXIT_CODES",
-    "FAILED",
-    "INTERRUPTED",
-    "OK",
-    "USAGE",
     "Printer",
     "ago",
     "as_json",

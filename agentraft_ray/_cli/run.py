@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.basics import APPROVAL, FAILED, INTERRUPTED
 from agentraft_ray._cli.coordinators import (
     as_ctrl_c,
     check_recorded_pipeline,
@@ -44,9 +45,6 @@ from agentraft_ray._cli.options import (
     with_client,
 )
 from agentraft_ray._cli.output import (
-    APPROVAL,
-    FAILED,
-    INTERRUPTED,
     Printer,
     clean,
     describe_action,

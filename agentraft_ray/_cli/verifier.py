@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.batch_audit import importable_coordinator
 from agentraft_ray._cli.options import open_client, store_options
-from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
+from agentraft_ray._cli.output import echo, file_errors
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
