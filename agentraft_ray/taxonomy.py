@@ -417,7 +417,7 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
         return not is_temporary and self.kind.advice is not Advice.FIX
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class VerificationResult:
     """A verifier's verdict on one output.
 

@@ -20,7 +20,6 @@ from agentraft_ray._providers.registry import OPENAI_DECISIONS, PROVIDERS, VLLM
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._providers.tiers import JOB_PRICE_SHARE, JOB_TIER
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.copies import changed
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
@@ -102,7 +101,7 @@ class ModelPricing:
         served = "" if self.provider == "bedrock" else usage.model
         # OpenAI's replies in a job report the standard tier.
         reported_tier = None if self.tier == JOB_TIER else usage.service_tier
-        named = changed(
+        named = replace(
             usage,
             provider=self.provider,
             model=served or self.model,

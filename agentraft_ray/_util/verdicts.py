@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from agentraft_ray._util.copies import changed
 from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import (
     FREE,
@@ -94,7 +94,7 @@ def merge_verdicts(
     counts = Counter(it.error_type for it in deciding)
     confidences = [it.confidence for it in deciding]
     most_suspect = max(deciding if kind is VerdictKind.PASS else verdicts, key=score_of)
-    verdict = changed(
+    verdict = replace(
         max(deciding, key=lambda it: counts[it.error_type]),
         confidence=max(confidences) if kind is VerdictKind.REJECT else min(confidences),
         verifier=_join_distinct("+", (it.verifier for it in deciding)),
@@ -127,7 +127,7 @@ def with_findings(
     """Add the findings of `other` to a verdict, whose kind and verifier stay the same."""
     if other is None or other.passed or (other.findings and other.findings == verdict.findings):
         return verdict
-    return changed(
+    return replace(
         _showing(verdict, [verdict, other]),
         cost=verdict.cost + other.cost,
         score=max(score_of(verdict), score_of(other)),
@@ -160,7 +160,7 @@ def _showing(verdict: VerificationResult, shown: list[VerificationResult]) -> Ve
     hints = (
         it.hint for it in shown if it.blame == verdict.blame and it.kind is not VerdictKind.FAULT
     )
-    return changed(
+    return replace(
         verdict,
         hint=_join_distinct(" ", hints) or None,
         reasoning=_join_distinct("; ", map(describe_findings, shown)),

@@ -68,7 +68,7 @@ _PROBLEMS = {
 }
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class ModelUsage:
     """The token usage of one model call.
 
