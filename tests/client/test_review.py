@@ -560,7 +560,7 @@ async def test_fields_are_read_in_the_types_of_a_json_schema() -> None:
         read = llm("{goal}", model="openai:a", output=schema, base_url=url, api_key="key")
         async with wrap(Step("read", read, needs_approval=True)) as coordinator:
             await coordinator.run(Task("t", id="r"))
-            with pytest.raises(InvalidConfig, match="tip must be a number"):
+            with pytest.raises(InvalidConfig, match="tip must be only the number, without EUR"):
                 await coordinator.accept("r", "read", fields={"tip": "1,5 EUR"})
             answers = {"tip": "1.5", "tax": "", "lines[0].count": "2"}
             await coordinator.accept("r", "read", fields=answers)
