@@ -14,6 +14,7 @@ from agentraft_ray._protocol import blame, stopping
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import Plan, StepSpec
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.tables import delimited
 from agentraft_ray._worker import versions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects import effect_call
@@ -29,7 +30,6 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch._exporting.export import Exporter
 from agentraft_ray.batch._planning import planner
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows import generations
@@ -368,7 +368,7 @@ BUGS |= {
     ),
     "formula_exported": in_batch(
         "export",
-        (Exporter, "_csv_cell", lambda _: lambda self, value: value),
+        (delimited, "escape_cell", lambda _: lambda text: text),
         PAID,
         call("export_batch"),
     ),
