@@ -177,14 +177,8 @@ class CoordinatorRecorder:
         return self._children()
 
     async def _request(self, method: str, key: bytes | int) -> bytes:
-        async def call() -> bytes:
-            reply: bytes = await self._peer().call(method, self._run_id, key)
-            return reply
-
-        with contextlib.suppress(PeerLost):  # Setting up the retries costs more than a call.
-            return await call()
-        return await retry(
-            call,
+        reply: bytes = await retry(
+            lambda: self._peer().call(method, self._run_id, key),
             retry_on=PeerLost,
             delays_s=_RETRY_DELAYS_S,
             on_retry=lambda error: _log.debug(
@@ -194,6 +188,7 @@ class CoordinatorRecorder:
                 extra={"run_id": self._run_id},
             ),
         )
+        return reply
 
 
 _log = logging.getLogger("agentraft_ray")

@@ -154,11 +154,11 @@ class AccountMeter:
         if before != (share.charged, len(share.quotes), len(share.attempts)):
             self._wake()
 
-    def start(self, run: ActiveRun, command: RunStep | Verify) -> asyncio.Future[Decision]:
-        """Return a future that ends when a step or verdict may start or the budget is exhausted."""
+    async def start(self, run: ActiveRun, command: RunStep | Verify) -> Decision:
+        """Wait until a step or verdict may start or the budget is exhausted."""
         # The hold of a parent's attempt covers its child runs.
         attempt = None if run.state.task.parent else run.machine.attempts.get(command.step)
-        return self._request(run, command.call, None, attempt)
+        return await self._request(run, command.call, None, attempt)
 
     async def charge_and_decide(
         self, run: ActiveRun, call: Call, quote: Quote | None, released: Iterable[int]

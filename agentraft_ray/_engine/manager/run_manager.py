@@ -7,14 +7,12 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Generic
 
 from msgspec.structs import replace
 
 from agentraft_ray._engine.append_queue import AppendQueue
 from agentraft_ray._engine.budgets.accounts import BudgetAccounts
-from agentraft_ray._engine.budgets.meter import AccountMeter
 from agentraft_ray._engine.counting import FieldCounter
 from agentraft_ray._engine.entities.leases import EntityLeases
 from agentraft_ray._engine.managed_run import ManagedRun, P, PipelineFinder
@@ -41,7 +39,6 @@ from agentraft_ray._protocol.messages import (
     ChildrenStopped,
     CommitRead,
     CountFields,
-    Decision,
     ReadCommit,
     RunStep,
     StopChildren,
@@ -301,52 +298,19 @@ class RunManager(Generic[P]):
             command = replace(command, is_batch=True)
         else:
             command = replace(command, replay=replace(command.replay, is_batch=True))
-        if not (meter := self.accounts.batch(run.batch)).is_unlimited(run):
-            meter.start(run, command).add_done_callback(
-                partial(self._on_decision, run, command, meter)
-            )
+        if not self.accounts.batch(run.batch).is_unlimited(run):
+            self._tasks.spawn(self._run_within_budget(run, command))
         elif isinstance(command, Verify):
             self.scheduler.executor.verify(run, command)
         else:
             self.scheduler.executor.run_step(run, command)
 
-    def _on_decision(
-        self,
-        run: ManagedRun[P],
-        command: RunStep | Verify,
-        meter: AccountMeter,
-        decided: asyncio.Future[Decision],
-    ) -> None:
-        if decided.cancelled():  # The manager has stopped its tasks.
-            return
-        if meter.has_prepaid and isinstance(command, RunStep):
-            self._tasks.spawn(self._run_prepaid(run, command, meter, decided))
-        else:
-            self._run_within_budget(run, command, meter, decided)
-
-    async def _run_prepaid(
-        self,
-        run: ManagedRun[P],
-        command: RunStep,
-        meter: AccountMeter,
-        decided: asyncio.Future[Decision],
-    ) -> None:
+    async def _run_within_budget(self, run: ManagedRun[P], command: RunStep | Verify) -> None:
+        meter = self.accounts.batch(run.batch)
         try:
-            command = await with_prepaid_reply(self.logs, run.state, command)
-        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-            self.interrupt(run, error)
-        else:
-            self._run_within_budget(run, command, meter, decided)
-
-    def _run_within_budget(
-        self,
-        run: ManagedRun[P],
-        command: RunStep | Verify,
-        meter: AccountMeter,
-        decided: asyncio.Future[Decision],
-    ) -> None:
-        try:
-            decision = decided.result()
+            decision = await meter.start(run, command)
+            if meter.has_prepaid and isinstance(command, RunStep):
+                command = await with_prepaid_reply(self.logs, run.state, command)
             if run.is_gone or not run.machine.waits_for(command.call):
                 return
             if isinstance(command, Verify):  # A free verifier runs even without any budget left.
