@@ -15,7 +15,7 @@ MAX_REPLY_BYTES = 64 * 2**20
 """A stream of 128,000 tokens, with an event for each token, has about 40 MB."""
 
 limits_replies: ContextVar[bool] = ContextVar("agentraft_limits_replies", default=False)
-"""Whether the hooks in the HTTP libraries limit the responses that the current code receives."""
+"""Whether the HTTP hooks enforce `MAX_REPLY_BYTES` in the current context."""
 
 
 class ReplyTooLarge(OutputRejected):

@@ -66,7 +66,7 @@ class SdkClient:
         self._response_class = importlib.import_module(library).Response
         is_azure = "api-version" in parameters and self._sdk.api_key
         self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
-        # They only describe this machine, and three libraries would copy and check each of them.
+        # The platform headers are optional, and each header costs CPU in three libraries.
         self._omitted = {
             name: package.Omit()
             for name in self._sdk.default_headers

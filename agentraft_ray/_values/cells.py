@@ -73,7 +73,7 @@ class Cell:
 
 
 class InvalidCell(InvalidConfig):
-    """A cell that is no value of its type.
+    """A cell that cannot be converted to its type.
 
     Attributes:
         field: The name that was passed to `read_cell`.
@@ -148,7 +148,7 @@ def read_cell(cell: Any, shape: Shape, notation: Notation = UNDECIDED, name: str
 
     Raises:
         AmbiguousCell: The text has two meanings, and `notation` selects neither.
-        InvalidCell: The cell is no value of the type.
+        InvalidCell: The cell cannot be converted to the type.
     """
     if cell is None:
         return None

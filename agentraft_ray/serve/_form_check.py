@@ -134,7 +134,7 @@ def place_problems(description: str) -> list[FieldProblem]:
     ['This must be even.']
     """
     flaws = re.sub(r"^the edit must be .*?: ", "", description)
-    flaws = re.sub(r"^\w+Error: ", "Value error, ", flaws)  # This is no field's name.
+    flaws = re.sub(r"^\w+Error: ", "Value error, ", flaws)  # It is not a field name.
     problems = []
     for flaw in filter(None, re.split(rf"; (?={_PATH}: )", flaws)):
         found = re.fullmatch(rf"({_PATH}): (.*)", flaw, re.DOTALL)

@@ -77,7 +77,7 @@ def csv_line(values: Iterable[object], *, escapes: bool = True) -> str:
             if value is None
             else str(value)
         )
-        # With another separator, the first cell joins the next one and is no number any longer.
+        # With another separator, a leading number merges with the next cell into a formula.
         if escapes and not (cells and _NEGATIVE_NUMBER.fullmatch(text)):
             text = escape_cell(text)
         cells.append('"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text)

@@ -37,7 +37,7 @@ def table_suffix(name: str) -> str:
 
 
 def table_format(name: str) -> str | None:
-    """Return the format of a file by its name, or None if it is no table."""
+    """Return the format for a file name, or None if it is not a table format."""
     return FORMATS.get(table_suffix(name))
 
 
@@ -48,7 +48,7 @@ def file_at(location: str | os.PathLike[str]) -> TableFile:
 
 
 def read_table(file: TableFile, columns: Columns, default_format: str = "csv") -> Records:
-    """Yield the numbered records of a file. A row whose cells are all blank is no record.
+    """Yield the numbered records of a file. Blank rows are skipped.
 
     Raises:
         InvalidConfig: The file is unavailable or damaged, is not UTF-8, or has no valid header.
