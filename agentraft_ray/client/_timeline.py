@@ -204,6 +204,8 @@ def _describe_call_recorded(_: Plan, record: CallRecorded) -> dict[str, Any]:
         }
     if record.kind == "run" and record.stage == "interrupted":
         return {"detail": f"the child run {record.name} was stopped"}
+    if record.stage == "acting" and record.error is not None:
+        return {"detail": f"{record.name} may have acted before {record.error.message}"}
     took = f" in {record.seconds:.3g} s"
     if record.error is not None:
         again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(
@@ -231,6 +233,8 @@ _STAGES = {
     "dropped": "was not requested again",
     "shown": "was shown to the model as an earlier effect",
     "stored": "stored for other calls",
+    "acting": "may have acted",
+    "asking": "will restart with a human's answer",
     "waived": "was skipped, with a reviewer's approval",
 }
 

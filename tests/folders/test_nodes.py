@@ -100,6 +100,30 @@ async def test_acting_node_is_checked_with_its_edits(shop: Path) -> None:
         assert (await coordinator.resume("job")).output.read("log.txt") == b"Abc"
 
 
+async def test_acting_node_does_not_run_again_for_its_ignored_files_without_a_human(
+    shop: Path,
+) -> None:
+    write(shop, {".gitignore": "outbox/"})
+    sent = []
+
+    def send(_: State) -> State:
+        sent.append("letter")
+        write(current_step().workdir, {"outbox/letter.txt": "Dear customer", "sent.txt": "1"})
+        return {}
+
+    builder = StateGraph(State).add_sequence([send, ("file", lambda _: {})]).add_edge(START, "send")
+    checks = {"send": Node(acts=True), "file": Node(approve_before=True)}
+    step = Step("code", edits(langgraph(builder.compile(), prompt=lambda _: {}, checks=checks)))
+    async with wrap(step, store="memory") as coordinator:
+        result = await coordinator.run(job(shop))
+        await coordinator.accept(*result.waits[0].children[-1], by="reviewer")
+        [reason] = (await coordinator.resume("job")).waiting_for
+        assert ("not declared as an effect" in reason, sent) == (True, ["letter"])
+        await coordinator.answer("job", "continue")
+        assert (await coordinator.resume("job")).success
+    assert len(sent) == 2
+
+
 async def test_command_tests_the_folder_as_the_node_left_it(shop: Path) -> None:
     write(shop, {"check.py": "assert open('log.txt').read() == 'aB'"})
     setup = [sys.executable, "-c", "import os; os.mkdir('node_modules')"]

@@ -18,7 +18,7 @@ from functools import partial
 from importlib.util import resolve_name
 from pathlib import PurePath
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._core.compiler.bound_values import assigned_names, bound_values, plain_constant
 from agentraft_ray._core.compiler.check_ids import check_ids, instance_fields, is_frozen
@@ -31,8 +31,9 @@ from agentraft_ray._core.compiler.source_digests import (
 )
 from agentraft_ray._core.compiler.source_files import SourceFile, file_of_function, file_of_module
 from agentraft_ray._core.compiler.source_scopes import Binding, Import, SourceScope, dotted_name
-from agentraft_ray._core.compiler.source_summaries import ANY_NAME, summarize
+from agentraft_ray._core.compiler.source_summaries import ANY_NAME, Summary, summarize
 from agentraft_ray._core.log.outputs import output_types
+from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.pipeline._prompt import Prompt
@@ -41,9 +42,12 @@ from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier.composite import as_verifier, members_of
 
 __all__ = [
+    "NameUses",
     "call_digests",
     "check_code_digests",
     "find_call_digest",
+    "find_name_uses",
+    "reaches_effect",
     "reaches_sandbox",
     "step_code_digests",
 ]
@@ -119,6 +123,50 @@ def reaches_sandbox(pipeline: Pipeline, step: Step) -> bool:
     return "agentraft_ray.run_command" in reach.libraries and "sandbox" not in reach.words
 
 
+def reaches_effect(function: object) -> bool:
+    """Return whether a function's code uses `once`, or a function with `guard.effect`."""
+    package = str(getattr(function, "__module__", "")).partition(".")[0]
+    reach = _Reach(_Known(frozenset(), frozenset({package}), False), with_descriptions=False)
+    reach.add_function(function)
+    return reach.has_effect
+
+
+class NameUses(NamedTuple):
+    """The names in some code. A dotted name has only its last two parts, and a call only its last.
+
+    Attributes:
+        words: See `Summary`, also for `called` and `identities`.
+        paths: The dotted names that the code reads.
+        packages: The libraries that it uses.
+    """
+
+    words: set[str]
+    paths: set[tuple[str, ...]]
+    called: set[str]
+    identities: set[tuple[str, ...]]
+    packages: set[str]
+
+
+def find_name_uses(pipeline: Pipeline, general: Verifier) -> NameUses:
+    """Return the names in the code of a pipeline's steps, checks and guards."""
+    packages = frozenset(package for step in pipeline.block for package in _packages(step))
+    known = _Known(frozenset(_output_classes(pipeline)), packages, counts_values=False)
+    reach = _Reach(known, with_descriptions=False)
+    for step in pipeline.block:
+        reach.add_step(step)
+        reach.add_checks(leaves_of(as_verifier(step.verifier)) if step.verifier else ())
+    reach.add_checks(leaves_of(general))
+    reach.add_rules()
+    summaries = reach.summaries
+    return NameUses(
+        words=reach.words,
+        paths={reference.path[-2:] for it in summaries for reference in it.references},
+        called={path[-1] for it in summaries for path in it.called if path},
+        identities={path[-2:] for it in summaries for path in it.identities},
+        packages={name.partition(".")[0] for name in reach.libraries},
+    )
+
+
 def _reach_step(pipeline: Pipeline, step: Step, *, counts_values: bool) -> _Reach:
     known = _Known(
         outputs=frozenset(_output_classes(pipeline)),
@@ -177,6 +225,8 @@ class _Reach:
         words: The names and attributes in the code, which select the methods that count.
         libraries: The full names that the code uses from libraries.
         calls: The functions that a recorded call may run, by the keys of `call_digests`.
+        summaries: The statements that were reached.
+        has_effect: Whether the code declares an effect.
     """
 
     def __init__(self, known: _Known, *, with_descriptions: bool) -> None:
@@ -189,7 +239,8 @@ class _Reach:
         self.words: set[str] = set()
         self.libraries: set[str] = set()
         self.calls: dict[str, list[object]] = defaultdict(list)
-        self.has_agent = False
+        self.summaries: list[Summary] = []
+        self.has_agent = self.has_effect = False
 
     @property
     def digest(self) -> str:
@@ -199,6 +250,11 @@ class _Reach:
     def add_step(self, step: Step) -> None:
         """Add the code of a step and of its declared children."""
         self._add_declared(step)
+        self._finish()
+
+    def add_function(self, function: object) -> None:
+        """Add the code of a function."""
+        self._add(function)
         self._finish()
 
     def add_checks(self, checks: Iterable[Verifier]) -> str:
@@ -223,12 +279,21 @@ class _Reach:
 
     def note_rules(self) -> None:
         """Add the rules of guards to `calls`. An effect's source does not name them."""
+        for name, rule in self._list_rules():
+            self.calls[name].append(rule)
+
+    def add_rules(self) -> None:
+        """Add the code of the rules of guards."""
+        self._waiting += [rule for _, rule in self._list_rules()]
+        self._finish()
+
+    def _list_rules(self) -> Iterator[tuple[str, Binding]]:
         for module in list(self._known.files):
             for node, scope in module.inner.items():
                 if isinstance(node, _Function) and scope.parent and node.decorator_list:
                     paths = (dotted_name(getattr(it, "func", it)) for it in node.decorator_list)
                     if any(path[-1:] == ("before",) for path in paths):
-                        self.calls[node.name].append(Binding(node, scope.parent))
+                        yield node.name, Binding(node, scope.parent)
 
     def _add_declared(self, step: Step) -> None:
         # The settings of these prompts are part of the version already.
@@ -305,6 +370,7 @@ class _Reach:
 
     def _add_function(self, function: FunctionType, *, is_step: bool) -> None:
         marks = vars(function)
+        self.has_effect |= declaration_on(function) is not None
         self._add(marks.get("recorded_function") or marks.get("__wrapped__"), is_step=is_step)
         if "declared_settings" in marks:
             self.has_agent = True
@@ -456,7 +522,9 @@ class _Reach:
         self._note(summary.digest)
         if name:
             self._note(name, summary.digest)
+        self.summaries.append(summary)
         self.words |= summary.words
+        self.has_effect |= bool(summary.effects)
         for key, function in summary.calls:
             self.calls[key].append(function)
         for key, function in summary.effects:
@@ -512,6 +580,8 @@ class _Reach:
         value = self._known.values.get((owner, name), _MISSING)
         if owner is file.scope and name not in owner.reassigned:
             value = file.namespace.get(name, _MISSING)
+        if type(value) is FunctionType:
+            self.has_effect |= declaration_on(value) is not None
         # The statement of a step also has its limits and checks, which must not count.
         if issubclass(type(value), Step | Pipeline | Prompt):
             self._add(value)

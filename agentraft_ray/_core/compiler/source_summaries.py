@@ -42,6 +42,8 @@ class Summary:
         words: All its names, attributes and keywords.
         calls: The functions that it defines, or passes on with a `name=`, by that name.
         effects: The functions that it passes to `once`, by the name of their effect.
+        called: The dotted names that it calls.
+        identities: The dotted names that it compares with `is`.
     """
 
     digest: str = ""
@@ -49,6 +51,8 @@ class Summary:
     words: set[str] = field(default_factory=set)
     calls: list[tuple[str, Binding]] = field(default_factory=list)
     effects: list[tuple[str, Binding]] = field(default_factory=list)
+    called: set[tuple[str, ...]] = field(default_factory=set)
+    identities: set[tuple[str, ...]] = field(default_factory=set)
 
 
 @lru_cache(maxsize=8192)
@@ -143,7 +147,10 @@ class _Reader:
                 summary.calls.append((node.name, Binding(node, scope)))
             case ast.Call(func=ast.Attribute(attr="once"), args=[name, function, *_]):
                 summary.effects.append((_name_in(name), Binding(function, scope)))
+            case ast.Compare(left, [ast.Is() | ast.IsNot()], [right]):
+                summary.identities |= {dotted_name(left), dotted_name(right)}
             case ast.Call(args=[function, *_]):
+                summary.called.add(dotted_name(node.func))
                 for keyword in node.keywords:
                     if keyword.arg in ("name", "name_override"):
                         summary.calls.append((_name_in(keyword.value), Binding(function, scope)))

@@ -203,6 +203,12 @@ async def _find_table(logs: RunLogs, run_id: str) -> _Table:
     return _Table(logs, run_id, "", 0.0)
 
 
+async def list_lineage(logs: RunLogs, run_id: str) -> list[str]:
+    """Return the runs that share their effects with a run, including that run, oldest first."""
+    table = await _find_table(logs, run_id)
+    return [*dict.fromkeys([table.root, *(await table.read()).origins, run_id])]
+
+
 async def is_superseded(logs: RunLogs, run_id: str) -> bool:
     """Return True if a fork has replaced a run."""
     lineage = await (await _find_table(logs, run_id)).read()

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
+from agentraft_ray._core.compiler.input_enums import check_input_enums
 from agentraft_ray._core.compiler.versions import short_digest
 from agentraft_ray._core.log.outputs import output_types
 from agentraft_ray._core.log.sanitize import plain_text
@@ -490,6 +491,11 @@ class StepJournal:
         scope = parent.child(b"run", definition.fingerprint, *call)
         identity = parent.child(b"child", definition.name.encode(), *call)
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
+        if child_record_id(run_id) not in self.history.known:  # An existing child must continue.
+            try:
+                check_input_enums(pipeline, self._compiled.verifier, task.inputs)
+            except InvalidConfig as error:
+                self.execution.reject(NonRetryableError(str(error)))
         trace = TraceSpec(
             "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
         )
@@ -573,10 +579,14 @@ class StepJournal:
         return InputsWriter(self.execution, self.replay.node_inputs)
 
     @property
+    def step_index(self) -> int:
+        """The position of the running step in its plan."""
+        return self._compiled.plan.require_index(self._ctx.step_name, self._ctx.run_id)
+
+    @property
     def step(self) -> Step:
         """The declaration of the running step."""
-        index = self._compiled.plan.require_index(self._ctx.step_name, self._ctx.run_id)
-        return self._compiled.pipeline.step_at(index)
+        return self._compiled.pipeline.step_at(self.step_index)
 
     def _describe_child(self, pipeline: Pipeline, name: str | None) -> ChildInfo:
         definition = definition_of(pipeline)

@@ -32,7 +32,6 @@ from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
-from agentraft_ray.agents._langgraph.undeclared import run_draft
 from agentraft_ray.agents._langgraph.updates import (
     as_node_result,
     as_returned,
@@ -324,7 +323,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         async def run_here() -> Any:
             if visits and place is not None and isinstance(self._inner, Pregel):
                 visits.graphs[scope] = place
-            return with_message_ids(await self._run(invocation, scope, node, state, config))
+            return with_message_ids(await self._run(invocation, place, scope, node, state, config))
 
         try:
             if visits and place is not None and (checked := visits.find_node(place)):
@@ -332,9 +331,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 if checked.acts or visits.has_started_here(scope):
                     files = await visits.snapshot_files()
                     try:
-                        draft = DraftResult(
-                            await run_draft(run.journal, scope, place, checked, run_here), files
-                        )
+                        draft = DraftResult(await run_here(), files)
                     except ParentCommand as raised:  # It must not bypass the check.
                         draft = DraftResult(with_message_ids(as_returned(raised, config)), files)
                 visit = invocation.scope.child(b"visit", *identity)
@@ -353,6 +350,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     async def _run(
         self,
         invocation: _Invocation,
+        place: NodePlace | None,
         scope: Scope,
         node: Callable[..., Any],
         state: Any,
@@ -369,8 +367,13 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         is_state = not is_sent and not isinstance(inner, Pregel | UnrecordedNode)
         containers = Containers(state if is_state else None, invocation.channels)
 
-        async def work() -> Any:
+        async def call() -> Any:
             return await with_interrupts(run, config, lambda config: maybe_await(node(config)))
+
+        async def work() -> Any:
+            if run.visits is None or place is None:
+                return await call()
+            return await run.visits.run_function(place, scope, call)
 
         stateful = set(run.options.stateful or ())
         tools = getattr(inner, "tools_by_name", {})

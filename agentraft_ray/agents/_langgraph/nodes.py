@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from langgraph.constants import START
@@ -11,6 +12,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from agentraft_ray import keys
+from agentraft_ray._core.compiler.reached_code import reaches_effect
 from agentraft_ray.agents._langgraph.graphs import MIDDLEWARE_NODES, graphs_within, tools_of
 from agentraft_ray.agents._langgraph.node_step import Configure, build_node_function
 from agentraft_ray.agents._langgraph.updates import is_root_state
@@ -33,7 +35,7 @@ class Node:
             input as plain data. Further parameters name the task's inputs.
         acts: Whether the node may act or start child runs. Its check then cannot repeat it, and can
             only pass the update, blame an earlier node or fail the run. If the node declares no
-            effect, a human must agree before a retry runs it again. A `ToolNode` always acts.
+            effect, a human must agree before it runs again. A `ToolNode` always acts.
         goal: A description of what the node should achieve, for a judge.
         criticality: See `Step`, also for the following fields.
         max_retries: The number of retries of each visit. Defaults to ``wrap(max_retries=)``.
@@ -107,6 +109,8 @@ def build_checked_nodes(
             acts=acts,
             # With `stateful=`, every listed node has `acts`.
             may_act_directly=acts and is_function and not options.stateful,
+            # The search must wait until the node's module has defined all its functions.
+            reaches_effect=cache(partial(_reaches_effect, place.graph.nodes[place.name].bound)),
             has_handler=place.has_handler,
             is_root=is_root_state(place.graph.channels),
         )
@@ -129,6 +133,10 @@ def _always_acts(place: _GraphNode) -> bool:
     """Return True for a tool node, and for middleware, whose approvals the tools need."""
     is_tool_node = isinstance(place.graph.nodes[place.name].bound, ToolNode)
     return is_tool_node or place.name.endswith(MIDDLEWARE_NODES)
+
+
+def _reaches_effect(runnable: object) -> bool:
+    return reaches_effect(getattr(runnable, "func", None) or getattr(runnable, "afunc", None))
 
 
 def _check_acting_node(key: str, settings: Node) -> None:

@@ -1,88 +1,158 @@
-"""The questions that keep a `Node(acts=True)` from repeating an action that it has not declared.
+"""The question that keeps a `Node(acts=True)` from repeating an action that it has not declared.
 
-The code of an existing graph often acts directly. The log then has no effect whose result a retry
-could reuse, so only a human can tell whether the node may run again.
+The code of an existing graph often acts directly. The log then has no effect whose result could be
+reused, so only a human can tell whether the node may run again. Each start of such a node is
+therefore logged, and a further start of the same visit asks first, whatever has caused it.
+
+These records are read from the logs of the run and its forks. They are not part of the journal,
+because a rollback discards the journal but not the action.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from langgraph.errors import GraphBubbleUp
 
+from agentraft_ray._core.log.lineage import list_lineage
+from agentraft_ray._core.log.run_log import RunLogs
+from agentraft_ray._core.log.sanitize import describe_for_log, plain_text
+from agentraft_ray._core.protocol.data.messages import CallEvent
+from agentraft_ray._core.protocol.data.records import CallRecorded
+from agentraft_ray._core.protocol.data.values import ErrorInfo
 from agentraft_ray._core.worker.journal.asking import ask_to_continue
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._core.worker.step_journal import StepJournal
-from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.agents._langgraph.visits import CheckedNode, NodePlace
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray.agents._recorded.calls import label
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["run_draft"]
+__all__ = ["ActingVisit", "DirectActions"]
 
 _MAX_ERROR_CHARS = 300
 _RISK = "Its action is not declared as an effect, so running it again may repeat that action."
 
 
-async def run_draft(
-    journal: StepJournal,
-    scope: Scope,
-    place: NodePlace,
-    node: CheckedNode,
-    run: Callable[[], Awaitable[Any]],
-) -> Any:
-    """Return the result of a checked node that runs in its graph's step, under `scope`."""
-    if not node.may_act_directly:
-        return await run()
-    await _confirm_repetition(journal, scope, place.key, place.name)
-    try:
-        return await run()
-    except Exception as error:
-        if not (node.has_handler or isinstance(error, GraphBubbleUp)):
-            await _confirm_after_error(journal, scope, place.key, error)
-        raise
+class ActingVisit(NamedTuple):
+    """A visit of a node whose own code may act.
+
+    Attributes:
+        key: See `NodePlace`, also for `name`.
+        reaches_effect: Whether the node's code declares an effect. An interruption before that
+            effect then needs no question.
+    """
+
+    key: str
+    name: str
+    reaches_effect: bool
 
 
-async def _confirm_repetition(journal: StepJournal, scope: Scope, key: str, visit: str) -> None:
-    """Ask before a visit runs whose earlier result was discarded."""
-    earlier = journal.find_visit(label(visit))
-    if earlier is None or journal.execution.has_result(scope.path):
-        return
-    if not await _declares_effects(journal, key):
-        await _ask(journal, scope, b"%d" % earlier.position, f"The node {visit!r} has already run.")
+class DirectActions:
+    """The starts of acting nodes, as one execution of a graph knows them."""
 
+    def __init__(self, journal: StepJournal) -> None:
+        self._journal = journal
+        self._execution = journal.execution
+        self._running: dict[Scope, ActingVisit] = {}
+        self._marks: defaultdict[bytes, list[CallEvent | CallRecorded]] = defaultdict(list)
+        self._has_read = False
+        self._reading = asyncio.Lock()
+        journal.execution.question_observers.append(self._note_question)
 
-async def _confirm_after_error(
-    journal: StepJournal, scope: Scope, key: str, error: Exception
-) -> None:
-    """Ask before a node's exception leads to a retry."""
-    has_started_effect = scope.is_pinned
-    if has_started_effect or isinstance(error, AgentRaftError):
-        return
-    if not await _declares_effects(journal, key):
-        event = f"The node {key!r} has raised {brief(error, _MAX_ERROR_CHARS)}."
-        await _ask(journal, scope, b"error %d" % journal.host.ctx.attempt, event)
+    async def run(
+        self, visit: ActingVisit, scope: Scope, work: Callable[[], Awaitable[Any]]
+    ) -> Any:
+        """Return the result of a node's function, which is about to run under `scope`."""
+        on_host = self._journal.host.run
+        await on_host(self._begin(visit, scope))
+        try:
+            result = await work()
+        except Exception as error:
+            await on_host(self._end(scope, None if isinstance(error, GraphBubbleUp) else error))
+            raise
+        await on_host(self._end(scope, None))
+        return result
 
+    async def _begin(self, visit: ActingVisit, scope: Scope) -> None:
+        async with self._reading:
+            if not self._has_read:
+                for record in await self._execution.use_logs(self._read_calls):
+                    if record.stage in ("acting", "asking"):
+                        self._marks[record.arguments].append(record)
+                self._has_read = True
+        event = self._describe_earlier_start(visit)
+        if event and not await self._has_declared_effects(visit):
+            identity = self._identify(visit)
+            about = b"undeclared action", identity, b"%d" % len(self._marks[identity])
+            risk = f"The node {visit.name!r} {event}. {_RISK}"
+            await ask_to_continue(self._execution, scope, about, risk)
+        self._running[scope] = visit
+        if not visit.reaches_effect:
+            await self._execution.request(self._add_mark(visit, "acting"))
 
-async def _declares_effects(journal: StepJournal, key: str) -> bool:
-    """Return True if any visit of a node has started an effect or child run before."""
-    history = journal.history
-    ctx = journal.host.ctx
-    positions = {it.position for it in history.known.values() if it.is_own}
-    # The history omits undone effects, but they show how the node acts all the same.
-    for decision in history.catalog.decided.decisions:
-        if decision.effect and decision.effect.kind == "undone":
-            effect = decision.effect.effect
-            if (effect.run_id, effect.step) == (ctx.run_id, ctx.step_name):
-                positions.add(effect.position)
-    for record in await journal.records_at(sorted(positions)):
-        is_visit = record.child is not None and record.child.is_node
-        if not is_visit and record.details and record.details.node.partition("[")[0] == key:
-            return True
-    return False
+    async def _end(self, scope: Scope, error: Exception | None) -> None:
+        visit = self._running.pop(scope)
+        is_marked = (
+            not visit.reaches_effect and self._marks[self._identify(visit)][-1].stage == "acting"
+        )
+        if error is not None or not is_marked:
+            self._execution.write_later(self._add_mark(visit, "acting", error))
 
+    def _note_question(self, scope: Scope) -> None:
+        """Let a node restart with the answer to its own question, as it does in LangGraph."""
+        for visit in filter(None, map(self._running.get, scope.with_ancestors())):
+            self._execution.write_later(self._add_mark(visit, "asking"))
 
-async def _ask(journal: StepJournal, scope: Scope, occasion: bytes, event: str) -> None:
-    about = b"undeclared action", scope.path, occasion
-    await journal.host.run(ask_to_continue(journal.execution, scope, about, f"{event} {_RISK}"))
+    def _describe_earlier_start(self, visit: ActingVisit) -> str:
+        """Return how an earlier start of a visit has ended, or "" if it cannot have acted."""
+        marks = self._marks[self._identify(visit)]
+        if marks and marks[-1].stage == "asking":
+            return ""
+        if marks and marks[-1].error is not None:
+            return f"has raised {marks[-1].error.message.rstrip('.')}"
+        if self._journal.find_visit(label(visit.name)) is not None:
+            return "has already run"
+        return "was interrupted" if marks else ""
+
+    async def _has_declared_effects(self, visit: ActingVisit) -> bool:
+        """Return True if any visit of a node has started an effect or a child run."""
+        step = self._journal.step_index
+        return any(
+            record.step == step
+            and record.kind in ("effect", "run")
+            and not (record.child and record.child.is_node)
+            and record.details is not None
+            and record.details.node.partition("[")[0] == visit.key
+            for record in await self._execution.use_logs(self._read_calls)
+        )
+
+    async def _read_calls(self, logs: RunLogs) -> list[CallRecorded]:
+        """Return the calls of all runs that share this run's effects, oldest first."""
+        calls: list[CallRecorded] = []
+        for run_id in await list_lineage(logs, self._journal.host.ctx.run_id):
+            with contextlib.suppress(RunNotFound, RunExpired):
+                records = await logs.records(run_id)
+                calls += [record for record, _ in records if isinstance(record, CallRecorded)]
+        return calls
+
+    def _identify(self, visit: ActingVisit) -> bytes:
+        step = self._journal.host.ctx.step_name
+        return digest_of_parts(step.encode(), label(visit.name).encode())[:16]
+
+    def _add_mark(
+        self, visit: ActingVisit, stage: Literal["acting", "asking"], error: Exception | None = None
+    ) -> CallEvent:
+        """Remember a new event of a visit, and return it for the log."""
+        info = None
+        if error is not None:
+            text = describe_for_log(error).partition(CAUSE_SEPARATOR)[0]
+            info = ErrorInfo(type(error).__name__, plain_text(text, _MAX_ERROR_CHARS), {})
+        identity = self._identify(visit)
+        mark = CallEvent(b"", "call", stage, label(f"node {visit.name}"), identity, error=info)
+        self._marks[identity].append(mark)
+        return mark

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
@@ -21,6 +21,7 @@ from agentraft_ray._folders.value import Folder
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.workdirs import NEUTRAL
 from agentraft_ray.agents._agent_run import AgentRun
+from agentraft_ray.agents._langgraph.undeclared import ActingVisit, DirectActions
 from agentraft_ray.agents._langgraph.updates import GeneratedValues, as_node_result, as_update
 from agentraft_ray.agents._recorded.calls import fail, label
 from agentraft_ray.agents._recorded.hints import describe_effects
@@ -41,6 +42,7 @@ class CheckedNode(NamedTuple):
         pipeline: The pipeline of its child runs.
         acts: Whether the node runs in the graph's step, so that its child run only verifies.
         may_act_directly: Whether its own code may act without declaring an effect.
+        reaches_effect: Returns whether that code declares an effect.
         has_handler: Whether the graph handles the node's errors.
         is_root: Whether the state of its graph is a single value.
     """
@@ -48,6 +50,7 @@ class CheckedNode(NamedTuple):
     pipeline: Pipeline
     acts: bool
     may_act_directly: bool
+    reaches_effect: Callable[[], bool]
     has_handler: bool
     is_root: bool
 
@@ -122,6 +125,7 @@ class Visits:
         self._nodes = nodes
         self._needs_outputs = needs_outputs
         self._supersteps: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        self._direct_actions = DirectActions(run.journal)
         self._verified: list[NodePlace] = []
         self._repaired: dict[NodePlace, bytes] = {}  # The digest of each new update.
 
@@ -137,6 +141,16 @@ class Visits:
     def find_node(self, place: NodePlace) -> CheckedNode | None:
         """Return the node at a place if it is checked."""
         return self._nodes.get(place.key)
+
+    async def run_function(
+        self, place: NodePlace, scope: Scope, work: Callable[[], Awaitable[Any]]
+    ) -> Any:
+        """Run a node's function in the graph's step. Ask first if that could repeat an action."""
+        node = self.find_node(place)
+        if node is None or not node.may_act_directly:
+            return await work()
+        visit = ActingVisit(place.key, place.name, node.reaches_effect())
+        return await self._direct_actions.run(visit, scope, work)
 
     def without_limits(self, graph: NodePlace, nodes: dict[str, Any]) -> dict[str, Any]:
         """Return a graph's nodes without the retry policies and timeouts of their child runs."""

@@ -34,6 +34,8 @@ CallStage = Literal[
     "shown",
     "discarded",
     "stored",
+    "acting",
+    "asking",
 ]
 """The event that a `CallRecorded` describes.
 
@@ -52,6 +54,9 @@ CallStage = Literal[
 - ``discarded``: the step no longer makes the call at `path`, so its outcome leaves the journal.
 - ``stored``: the step has stored the inputs of a checked node, or the document of some parts, in
   the blob of `output`.
+- ``acting``: a node may have acted without declaring an effect. `arguments` identifies its visit,
+  and `error` is its exception, if it has raised one.
+- ``asking``: that node waits for the answer to its own question, with which it will restart.
 """
 
 ORPHANED = -1

@@ -24,6 +24,8 @@ async def wait_for_answer(
     execution.unread_answers.pop(question_id, None)
     status: QuestionStatus = await execution.request(AskQuestion(question_id, question))
     if status.answer is None:
+        for observer in execution.question_observers:
+            observer(scope)
         await execution.wait_outside(scope, Pause())
     return status.answer
 

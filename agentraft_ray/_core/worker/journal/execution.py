@@ -111,6 +111,8 @@ class Execution:
         failures: The errors and cancellations that step code has received from its calls.
         pause: The reason why the step was suspended, or None.
         is_interrupted: Whether `interrupt` or `reject` has ended the execution.
+        question_observers: Functions that receive the scope of each call that starts to wait for a
+            human's answer. They run on the host's event loop.
     """
 
     def __init__(
@@ -138,6 +140,7 @@ class Execution:
         self.reply: bytes | None = None
         self.pause: Pause | None = None
         self.is_interrupted = False
+        self.question_observers: list[Callable[[Scope], None]] = []
         self.clock_stopped = owner.clock_stopped
         self.step_name = owner.step_name
         self.note_load = owner.note_load
