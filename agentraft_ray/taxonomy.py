@@ -124,6 +124,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         input_tokens: The part of `tokens` that providers have reported as input.
         cached_tokens: The part of `input_tokens` that was read from a prompt cache.
         prepaid: The part that a batch has already paid for in a provider's job, or None.
+        estimated_tokens: The part of `tokens` that estimates calls without a reported usage.
     """
 
     tokens: int = 0
@@ -134,6 +135,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     input_tokens: int = 0
     cached_tokens: int = 0
     prepaid: Cost | None = None
+    estimated_tokens: int = 0
 
     @classmethod
     def of(cls, tokens: Any, usd: Any, seconds: Any = 0.0, known_usd: Any = 0) -> Cost:
@@ -170,7 +172,11 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         input_tokens = max(0, min(operator.index(self.input_tokens), cost.tokens))
         cached_tokens = max(0, min(operator.index(self.cached_tokens), input_tokens))
         return msgspec.structs.replace(
-            cost, input_tokens=input_tokens, cached_tokens=cached_tokens, prepaid=self.prepaid
+            cost,
+            input_tokens=input_tokens,
+            cached_tokens=cached_tokens,
+            prepaid=self.prepaid,
+            estimated_tokens=max(0, min(operator.index(self.estimated_tokens), cost.tokens)),
         )
 
     @property
@@ -194,11 +200,12 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         seconds = self.seconds + other.seconds
         inputs = self.input_tokens + other.input_tokens
         cached = self.cached_tokens + other.cached_tokens
+        estimated = self.estimated_tokens + other.estimated_tokens
         prepaid = self.prepaid if other.prepaid is None else (self.prepaid or FREE) + other.prepaid
         if self.usd is None or other.usd is None:
             known_usd = self.usd_at_least + other.usd_at_least
-            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid)
-        return Cost(tokens, self.usd + other.usd, seconds, 0, inputs, cached, prepaid)
+            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid, estimated)
+        return Cost(tokens, self.usd + other.usd, seconds, 0, inputs, cached, prepaid, estimated)
 
     def less(self, part: Cost) -> Cost:
         """Return this cost minus `part`."""
@@ -206,13 +213,18 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         seconds = self.seconds - part.seconds
         inputs = self.input_tokens - part.input_tokens
         cached = self.cached_tokens - part.cached_tokens
+        estimated = self.estimated_tokens - part.estimated_tokens
         prepaid = self.prepaid
         if part.prepaid is not None:
             prepaid = None if prepaid == part.prepaid else (prepaid or FREE).less(part.prepaid)
         if self.usd is None or part.usd is None:
             known_usd = self.usd_at_least - part.usd_at_least
-            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid)
-        return Cost(tokens, self.usd - part.usd, seconds, 0, inputs, cached, prepaid)
+            return Cost(tokens, None, seconds, known_usd, inputs, cached, prepaid, estimated)
+        return Cost(tokens, self.usd - part.usd, seconds, 0, inputs, cached, prepaid, estimated)
+
+    def as_estimate(self) -> Cost:
+        """Return this cost with all its tokens marked as estimated."""
+        return msgspec.structs.replace(self, estimated_tokens=self.tokens)
 
     def view(self) -> CostView:
         """Return the cost in the form that results and reports use."""

@@ -347,7 +347,8 @@ class Billing:
         usage = answer.usage
         if usage.input_tokens + usage.output_tokens:
             return self._price(usage)
-        return Cost((len(prompt) + len(answer.text)) // _CHARS_PER_TOKEN, usage.usd or None)
+        tokens = (len(prompt) + len(answer.text)) // _CHARS_PER_TOKEN
+        return Cost(tokens, usage.usd or None).as_estimate()
 
     def _price(self, usage: ModelUsage) -> Cost:
         tables = (*self._pricing.tables, pipeline_prices.get())

@@ -18,7 +18,7 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["RequestCosts", "lacks_usage"]
+__all__ = ["RequestCosts"]
 
 
 class RequestCosts:
@@ -57,14 +57,16 @@ class RequestCosts:
             )
             return Cost(0, None), ModelUsage("", "", 0, 0)
         usage = None if response is None else response.usage
-        if usage is None or lacks_usage(response):
+        if usage is not None and usage.input_tokens + usage.output_tokens:
+            cost = self.pricing.price(usage)
+        else:
             if response is not None and _is_refused(response):
                 return None
             estimate = self._estimate(self._output_tokens(response))
             usage = replace(estimate, usd=None if usage is None else usage.usd)
             if response is not None and response.is_complete:
                 warn_estimated(self._request.model)
-        cost = self.pricing.price(usage)
+            cost = self.pricing.price(usage).as_estimate()
         if cost.usd is None:
             model = usage.model or self._request.model
             warn_unpriced(model, has_tokens=cost.tokens > 0, provider=self._request.provider)
@@ -83,12 +85,6 @@ class RequestCosts:
             return ModelUsage("", "", estimate_tokens(self._body), output_tokens)
         has_tokens = request.wire is not None or "embed" in request.operation.lower()
         return ModelUsage("", "", estimate_tokens(self._body) if has_tokens else 0, 0)
-
-
-def lacks_usage(response: ModelResponse | None) -> bool:
-    """Return True if a response is lost or reports no tokens, so that they must be estimated."""
-    usage = None if response is None else response.usage
-    return usage is None or not usage.input_tokens + usage.output_tokens
 
 
 def _is_refused(response: ModelResponse) -> bool:

@@ -53,8 +53,8 @@ class OutageNotice(msgspec.Struct, frozen=True):
         return f"The service{address} {problem}{f' ({self.error})' if self.error else ''}."
 
 
-LoadNotice = Literal["overload", "slow", "estimated"] | OutageNotice
-"""A call was refused or has timed out, was near its timeout, has no exact cost, or must wait."""
+LoadNotice = Literal["overload", "slow"] | OutageNotice
+"""A call was refused or has timed out, was near its timeout, or must wait."""
 
 
 def is_near_timeout(seconds: float, timeout_s: float | None) -> bool:

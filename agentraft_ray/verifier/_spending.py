@@ -38,7 +38,7 @@ class PaidCall:
 
     def so_far(self) -> Cost:
         """Return the actual cost, or the token reservation if the cost is not known yet."""
-        return self.cost if self.cost is not None else Cost(self.max_cost.tokens, None, 0.0)
+        return Cost(self.max_cost.tokens, None).as_estimate() if self.cost is None else self.cost
 
 
 class Spending:

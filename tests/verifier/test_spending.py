@@ -41,14 +41,14 @@ def test_failed_call_is_charged_at_unknown_price() -> None:
         call.cost = Cost(80, 0.25)
     with pytest.raises(OSError, match="reset"), spending.call(Cost(100, 0.5)):
         raise OSError("reset")
-    assert spending.so_far() == Cost(180, None, 0.0, 0.25)
+    assert spending.so_far() == Cost(180, None, 0.0, 0.25, estimated_tokens=100)
 
 
 def test_calls_in_flight_count_toward_spending() -> None:
     spending = Spending()
     part = spending.part()
     with part.call(Cost(100, 0.5)) as call:
-        assert spending.so_far() == part.so_far() == Cost(100, None, 0.0)
+        assert spending.so_far() == part.so_far() == Cost(100, None, estimated_tokens=100)
         call.cost = Cost(60, 0.1)
         assert spending.so_far() == Cost(60, 0.1)
     assert spending.part().so_far() == FREE
@@ -122,4 +122,4 @@ async def test_cancelled_call_is_charged() -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert spending.so_far() == Cost(70, None, 0.0)
+    assert spending.so_far() == Cost(70, None, estimated_tokens=70)

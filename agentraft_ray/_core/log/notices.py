@@ -12,7 +12,7 @@ from agentraft_ray._util.load import OutageNotice
 
 __all__ = ["Notice", "Notices"]
 
-Notice = Literal["overload", "slow", "estimated", "effect", "changed"] | OutageNotice
+Notice = Literal["overload", "slow", "effect", "changed"] | OutageNotice
 """A call has sent a `LoadNotice`, an effect started, or a released run has changed."""
 
 

@@ -63,7 +63,7 @@ def price_reply(
     usage = reply.usage
     if not usage.input_tokens + usage.output_tokens:
         warn_unpriced(config.model, has_tokens=False)
-        return text, Cost(max(1, estimate_tokens(reply.answer_text)), None)
+        return text, Cost(max(1, estimate_tokens(reply.answer_text)), None).as_estimate()
     cost = select_pricing(config, prices, in_job=in_job).price(usage)
     if cost.usd is None:
         warn_unpriced(config.model, has_tokens=True)

@@ -233,7 +233,8 @@ def record_outcome_and_check_limits(
     if new.status not in FINISHED:
         new = replace(new, **overrides)
     head.has_effects |= bool(new.effects)
-    head.has_estimates |= outcome.result.totals.estimated.tokens > 0
+    totals = outcome.result.totals
+    head.has_estimates |= max(totals.estimated.tokens, totals.cost.estimated_tokens) > 0
     watch_stages(head, entry, new)
     if entry.left_as is not None:
         return as_withdrawn(new)

@@ -156,7 +156,6 @@ class BatchDriver:
         self._shortage = ""
         self._outage = ""
         self._outages = OutageWatch(coordinator.client)
-        self._has_estimates = False
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._version = version
         self._generations = Generations(coordinator, table, version, self._budget)
@@ -294,8 +293,6 @@ class BatchDriver:
         if isinstance(notice, OutageNotice):
             if run_id in self._executing:
                 self._outages.note(run_id, notice)
-        elif notice == "estimated":
-            self._has_estimates |= run_id in self._executing
         elif notice == "overload" and run_id in self._executing:
             self._concurrency.refuse(self._executing[run_id].entry.position)
         elif notice == "slow" and run_id in self._executing:
@@ -721,8 +718,6 @@ class BatchDriver:
             work.entry.position,
             partial(record_outcome_and_check_limits, work.entry, outcome, **overrides),
         )
-        if self._has_estimates and not self._head.has_estimates:
-            self._head = await self._table.change_head(_note_estimates)
         if work.entry.answers is not None:
             stages = work.entry.answers.stages.items()
             self._watched_stages.update((name, use.watch) for name, use in stages if use.watch)
@@ -898,10 +893,6 @@ async def _register(
 def _is_input_of(row: InputRow, entry: Entry) -> bool:
     source = (entry.redo and entry.correction) or entry
     return row.task is not None and row.content == source.content
-
-
-def _note_estimates(head: Head) -> None:
-    head.has_estimates = True
 
 
 def _touch(head: Head) -> None:

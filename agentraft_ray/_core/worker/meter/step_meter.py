@@ -26,7 +26,7 @@ from agentraft_ray._providers.limited_calls import (
     model_names,
 )
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray._providers.request_costs import RequestCosts, lacks_usage
+from agentraft_ray._providers.request_costs import RequestCosts
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 from agentraft_ray.errors import NonRetryableError
@@ -243,8 +243,6 @@ class _Permit:
         if (charge := self.costs.charge(response)) is None:
             return
         cost, usage = charge
-        if cost.tokens and lacks_usage(response) and (step := self._context.get(current_meter)):
-            step.note_load("estimated")
         self._meter.note_direct(cost, usage)
         exempt = count_exempt_tokens(self._request.provider, cost.cached_tokens)
         self._limited.tokens += cost.tokens - exempt
