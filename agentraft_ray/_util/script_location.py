@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-__all__ = ["has_changed_directory", "script_directory", "working_directory"]
+__all__ = ["has_changed_directory", "script_directory", "script_path", "working_directory"]
 
 
 def working_directory() -> Path | None:
@@ -28,10 +28,16 @@ def has_changed_directory() -> bool:
     return working_directory() != _FIRST_DIRECTORY
 
 
-def script_directory() -> Path | None:
-    """Return the directory of the main script, or None if the program is a tool or has no file."""
+def script_path() -> Path | None:
+    """Return the main script with its links unresolved, or None for a tool or without a file."""
     main = sys.modules.get("__main__")
     script = getattr(main, "__file__", None) or ""
     # The location of a tool, such as pytest or our own command, says nothing about the project.
     is_tool = "-packages" in script or getattr(main, "__package__", None) == "agentraft_ray"
-    return Path(script).resolve().parent if script.endswith(".py") and not is_tool else None
+    return Path(script).absolute() if script.endswith(".py") and not is_tool else None
+
+
+def script_directory() -> Path | None:
+    """Return the real directory of `script_path`, or None."""
+    script = script_path()
+    return None if script is None else script.resolve().parent

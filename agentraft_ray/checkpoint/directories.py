@@ -11,9 +11,10 @@ from itertools import takewhile
 from pathlib import Path
 
 from agentraft_ray._util.ray_jobs import in_ray_job, path_in_ray_cache
-from agentraft_ray._util.script_location import has_changed_directory, script_directory
+from agentraft_ray._util.script_location import has_changed_directory, script_directory, script_path
 from agentraft_ray._util.settings_files import find_project, project_directory, read_settings
 from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray.checkpoint._script_notes import note_store
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["data_directory", "default_directory"]
@@ -28,7 +29,8 @@ def default_directory() -> Path:
     If the project is Ray's temporary copy of a job's code, `~/.agentraft` is used instead.
 
     Raises:
-        InvalidConfig: The working directory or the script has a store that is not the project's.
+        InvalidConfig: The working directory or the script has a store that is not the project's,
+            or the script has moved away from its store.
     """
     configured = read_settings(["directory"]).get("directory")
     named = os.environ.get("AGENTRAFT_HOME") if configured is None else str(configured.value)
@@ -59,6 +61,8 @@ def _find_project_store() -> Path:
                 f"store in {other}. To continue with that store, set AGENTRAFT_HOME={other}, or "
                 "directory in the settings file."
             )
+    if (script := script_path()) is not None and not has_changed_directory():
+        note_store(script, chosen, _has_store)
     return chosen
 
 
