@@ -61,7 +61,9 @@ def _find_project_store() -> Path:
                 f"store in {other}. To continue with that store, set AGENTRAFT_HOME={other}, or "
                 "directory in the settings file."
             )
-    if (script := script_path()) is not None and not has_changed_directory():
+    # A script outside the project is a tool, which has a store in each project that it serves.
+    script = None if has_changed_directory() else script_path()
+    if script is not None and start.is_relative_to(project):
         note_store(script, chosen, _has_store)
     return chosen
 

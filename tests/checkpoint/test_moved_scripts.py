@@ -39,12 +39,12 @@ class Machine:
             (project / script).write_text(SCRIPT)
         return project
 
-    def run(self, script: Path, **variables: str) -> str:
+    def run(self, script: Path, cwd: Path | None = None, **variables: str) -> str:
         """Return the error of a script, or ""."""
         environment = self.variables | variables
         done = subprocess.run(
             [sys.executable, script],
-            cwd=self.root,
+            cwd=cwd or self.root,
             env=environment,
             capture_output=True,
             text=True,
@@ -111,3 +111,10 @@ def test_moved_project_and_namesake_in_another_project_run(machine: Machine) -> 
 def test_script_runs_without_a_usable_home(machine: Machine) -> None:
     script = machine.create_project("project") / "job.py"
     assert not machine.run(script, HOME=str(script))
+
+
+def test_tool_outside_any_project_serves_several_projects(machine: Machine) -> None:
+    (machine.root / "tools").mkdir()
+    (tool := machine.root / "tools" / "job.py").write_text(SCRIPT)
+    for name in ("north", "south"):
+        assert not machine.run(tool, cwd=machine.create_project(name, None))
