@@ -55,7 +55,7 @@ def read_lines(file: TableFile, newline: str = "\n") -> Iterator[str]:
 
 def _decompress(raw: IO[bytes], name: str) -> Any:
     if name.lower().endswith(_ZSTANDARD):
-        # Unlike the package zstandard, pyarrow reports a file that is cut off.
+        # Unlike `compression.zstd`, pyarrow accepts an empty shard.
         with importing_extra("Reading Zstandard files", "batch"):
             import pyarrow as pa  # noqa: PLC0415
         return pa.CompressedInputStream(raw, "zstd")

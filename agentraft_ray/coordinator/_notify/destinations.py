@@ -69,7 +69,7 @@ async def deliver(url: str, body: str) -> bool:
     """Send a message, and return True on success."""
     with suppress(OSError, TimeoutError), _apprise(url, body) as process:
         async with asyncio.timeout(_TIMEOUT_S):
-            # Poll, because early Python 3.12 releases cannot start a thread during exit.
+            # Poll, because a thread pool accepts no work while the program exits.
             while process.poll() is None:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
         return process.returncode == 0
