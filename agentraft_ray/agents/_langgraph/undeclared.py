@@ -30,7 +30,7 @@ from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray.agents._recorded.calls import label
-from agentraft_ray.errors import RunExpired, RunNotFound
+from agentraft_ray.errors import AgentRaftError, RunExpired, RunNotFound
 
 __all__ = ["ActingVisit", "DirectActions"]
 
@@ -43,8 +43,8 @@ class ActingVisit(NamedTuple):
 
     Attributes:
         key: See `NodePlace`, also for `name`.
-        reaches_effect: Whether the node's code declares an effect. An interruption before that
-            effect then needs no question.
+        reaches_effect: Whether the node's code declares an effect. An interruption, an outage or
+            a rejection before that effect then needs no question.
     """
 
     key: str
@@ -97,10 +97,14 @@ class DirectActions:
 
     async def _end(self, scope: Scope, error: Exception | None) -> None:
         visit = self._running.pop(scope)
-        is_marked = (
-            not visit.reaches_effect and self._marks[self._identify(visit)][-1].stage == "acting"
-        )
-        if error is not None or not is_marked:
+        if visit.reaches_effect:
+            is_outage = error is not None and self._execution.failures.outage_in(error) is not None
+            needs_mark = not (is_outage or isinstance(error, AgentRaftError))
+        else:
+            # The node may have continued after its question, as after a timeout of that wait.
+            has_asked = self._marks[self._identify(visit)][-1].stage == "asking"
+            needs_mark = has_asked or error is not None
+        if needs_mark:
             self._execution.write_later(self._add_mark(visit, "acting", error))
 
     def _note_question(self, scope: Scope) -> None:

@@ -289,3 +289,23 @@ async def test_direct_action_beside_an_unused_effect_asks_after_an_error(model):
     async with opened(graph_step(model.chain(b=b), ACTS)) as coordinator:
         assert_asks(await coordinator.run(TASK), "No receipt.")
     assert sent == ["letter"]
+
+
+@pytest.mark.parametrize("kind", ["outage", "rejection"])
+async def test_outage_or_rejection_before_a_declared_effect_asks_nothing(
+    model, unused_tcp_port, kind
+):
+    paid, pay = bank()
+    starts = []
+
+    async def b(_):
+        starts.append(kind)
+        if starts == ["outage"]:
+            httpx.get(f"http://127.0.0.1:{unused_tcp_port}/amount")
+        if starts == ["rejection"]:
+            raise OutputRejected("The amount is missing.")
+        return {"b": await pay("7")}
+
+    async with opened(graph_step(model.chain(b=b), ACTS)) as coordinator:
+        read_output(await coordinator.run(TASK))
+    assert (paid, len(starts)) == (["7"], 2)
