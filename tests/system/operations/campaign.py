@@ -137,6 +137,13 @@ def spread(sequences: int, subject: str | None, store: str | None = None) -> lis
     ]
 
 
+def _prepare_worker() -> None:
+    for framework in WAYS:
+        import_module(f"tests.system.operations.routes.{framework}")
+    gc.freeze()  # Otherwise every full collection walks through the frameworks' modules.
+    gc.set_threshold(10_000)
+
+
 @click.command()
 @click.option("--sequences", default=_FULL_SIZE)
 @click.option(
@@ -166,15 +173,11 @@ def main(
     """Check generated sequences of operations against the tally of an outside service."""
     if subject in SEALED_MACHINES:
         store = "sealed"
-    for framework in WAYS:
-        import_module(f"tests.system.operations.routes.{framework}")
-    gc.freeze()  # Otherwise every full collection walks through the frameworks' modules.
-    gc.set_threshold(10_000)
     subjects, sizes = zip(*spread(sequences, subject, store), strict=True)
     seeds = range(seed, seed + len(sizes))
     stores = [store or STORES[number % 5 == 3] for number in seeds]
     reports: list[Report] = []
-    with ProcessPoolExecutor(jobs) as pool:
+    with ProcessPoolExecutor(jobs, initializer=_prepare_worker) as pool:
         results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores, subjects)
         for number, topic, name, report in zip(seeds, subjects, stores, results, strict=True):
             print(f"seed {number} ({topic}, {name}): {report.failure or 'passed'}", flush=True)

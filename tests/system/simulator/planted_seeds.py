@@ -12,7 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
 from pathlib import Path
 
-from tests.system.simulator.__main__ import BUGS_BY_KIND, Outcome, simulate
+from tests.system.simulator.command import BUGS_BY_KIND, Outcome, simulate
 from tests.system.simulator.faults import Faults
 from tests.system.simulator.world import World
 

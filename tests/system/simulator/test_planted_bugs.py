@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.simulator.__main__ import simulate
+from tests.system.simulator.command import simulate
 from tests.system.simulator.mutants import BUGS
 from tests.system.simulator.planted_seeds import first_violation
 

@@ -14,7 +14,7 @@ from typing import get_args
 import pytest
 
 from agentraft_ray._core.protocol.data.records import Record
-from tests.system.simulator.__main__ import Outcome, main, repeat_command, simulate, simulate_many
+from tests.system.simulator.command import Outcome, main, repeat_command, simulate, simulate_many
 from tests.system.simulator.faults import NO_FAULTS, Faults
 from tests.system.simulator.mutants import BUGS
 from tests.system.simulator.world import World
@@ -135,7 +135,7 @@ def test_digest_does_not_depend_on_python_hash_seed(
     smoke: list[Outcome],
 ) -> None:
     script = (
-        "from tests.system.simulator.__main__ import simulate\n"
+        "from tests.system.simulator.command import simulate\n"
         "print([simulate(seed).digest for seed in "
         "range(25)])"
     )
@@ -216,3 +216,9 @@ def test_passing_seeds_print_event_counts(capsys: pytest.CaptureFixture[str]) ->
 def test_refused_start_rejects_no_output() -> None:
     outcome = simulate(780185)
     assert not outcome.invariant, outcome.what
+
+
+def test_command_runs_its_seeds_in_several_processes() -> None:
+    command = [sys.executable, "-m", "tests.system.simulator", "--only", "replay", "--jobs", "2"]
+    printed = subprocess.check_output([*command, "--seeds", "26"], cwd=ROOT, text=True)
+    assert "replay: 26 seeds, 0 broken" in printed

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.simulator.__main__ import Outcome, main, repeat_command, simulate, simulate_many
+from tests.system.simulator.command import Outcome, main, repeat_command, simulate, simulate_many
 from tests.system.simulator.planted_seeds import first_violation
 from tests.system.simulator.replay.mutants import BUGS
 from tests.system.simulator.replay.programs import Faults
@@ -104,7 +104,7 @@ def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> No
 
 def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
     script = (
-        "from tests.system.simulator.__main__ import simulate\nprint([simulate(seed, "
+        "from tests.system.simulator.command import simulate\nprint([simulate(seed, "
         "kind='replay').digest for seed in range(10, 35)])"
     )
     environment = {**os.environ, "PYTHONHASHSEED": "1"}
