@@ -15,6 +15,7 @@ from agentraft_ray import keys
 from agentraft_ray._core.compiler.reached_code import reaches_effect
 from agentraft_ray.agents._langgraph.graphs import MIDDLEWARE_NODES, graphs_within, tools_of
 from agentraft_ray.agents._langgraph.node_step import Configure, build_node_function
+from agentraft_ray.agents._langgraph.state_types import read_entered_update
 from agentraft_ray.agents._langgraph.updates import is_root_state
 from agentraft_ray.agents._langgraph.values import describe_messages, list_message_fields
 from agentraft_ray.agents._langgraph.visits import CheckedNode
@@ -111,6 +112,7 @@ def build_checked_nodes(
             may_act_directly=acts and is_function and not options.stateful,
             # The search must wait until the node's module has defined all its functions.
             reaches_effect=cache(partial(_reaches_effect, place.graph.nodes[place.name].bound)),
+            read_update=partial(read_entered_update, place.graph, place.name),
             has_handler=place.has_handler,
             is_root=is_root_state(place.graph.channels),
         )

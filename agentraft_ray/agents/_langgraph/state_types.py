@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
 from langgraph.channels import BaseChannel, LastValue
+from langgraph.constants import END
 from pydantic import BaseModel, ValidationError
 
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray.agents._langgraph.updates import RESERVED_KEYS
+from agentraft_ray.agents._langgraph.updates import GOTO, RESERVED_KEYS
 from agentraft_ray.errors import OutputMismatch, OutputRejected
 
-__all__ = ["check_fits_model", "find_edit_problem", "list_fields"]
+__all__ = ["check_fits_model", "find_edit_problem", "list_fields", "read_entered_update"]
 
 _Fields = Mapping[str, BaseChannel[Any, Any, Any]]
 
@@ -57,6 +59,32 @@ def find_edit_problem(fields: _Fields, edit: Any, original: Any) -> str:
             except OutputMismatch as error:
                 return str(error)
     return ""
+
+
+def read_entered_update(graph: Any, node: str, text: str) -> dict[str, Any]:
+    """Return the update that a human has typed in place of a node's result, or raise ValueError."""
+    update: dict[str, Any] = json.loads(text)
+    if problem := find_edit_problem(list_fields(graph), update, None):
+        raise ValueError(problem.replace("the edit", "the update", 1))
+    if unknown := sorted(update.keys() & RESERVED_KEYS - {GOTO}):
+        raise ValueError(f"the update must have fields of the state, got {unknown[0]!r}")
+    targets = [*graph.builder.nodes, END]
+    # Without its route, the graph would silently end at this node.
+    if (GOTO in update or _may_route(graph, node)) and update.get(GOTO) not in targets:
+        raise ValueError(f'"{GOTO}" must name the next node, one of {", ".join(targets)}')
+    return update
+
+
+def _may_route(graph: Any, node: str) -> bool:
+    """Return True if a node has no edge, and may choose the next node with a `Command`."""
+    builder = graph.builder
+    sources = {start for start, _ in builder.edges} | builder.branches.keys()
+    sources |= {start for starts, _ in builder.waiting_edges for start in starts}
+    targets = {end for _, end in (*builder.edges, *builder.waiting_edges)}
+    # A node that no edge leads to is reached by a branch or by a command.
+    return node not in sources and bool(
+        builder.nodes[node].ends or builder.nodes.keys() - targets - {node}
+    )
 
 
 def _is_replaced(channel: BaseChannel[Any, Any, Any] | None) -> bool:

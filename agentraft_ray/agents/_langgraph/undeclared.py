@@ -21,21 +21,26 @@ from langgraph.errors import GraphBubbleUp
 from agentraft_ray._core.log.lineage import list_lineage
 from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray._core.log.sanitize import describe_for_log, plain_text
+from agentraft_ray._core.protocol.data.calls import Question
 from agentraft_ray._core.protocol.data.messages import CallEvent
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.data.values import ErrorInfo
-from agentraft_ray._core.worker.journal.asking import ask_to_continue
+from agentraft_ray._core.worker.journal.asking import ask_or_fail, wait_for_valid_answer
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
+from agentraft_ray.agents._langgraph.updates import as_node_result
 from agentraft_ray.agents._recorded.calls import label
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunNotFound
 
 __all__ = ["ActingVisit", "DirectActions"]
 
 _MAX_ERROR_CHARS = 300
-_RISK = "Its action is not declared as an effect, so running it again may repeat that action."
+_CHOICE = (
+    "Its action is not declared as an effect, so it may have happened. If it has, answer 'skip' "
+    "and then enter the node's update. 'continue' runs the node again, and 'fail' ends the run."
+)
 
 
 class ActingVisit(NamedTuple):
@@ -45,11 +50,13 @@ class ActingVisit(NamedTuple):
         key: See `NodePlace`, also for `name`.
         reaches_effect: Whether the node's code declares an effect. An interruption, an outage or
             a rejection before that effect then needs no question.
+        read_update: Converts a human's text to the node's update, or raises ValueError.
     """
 
     key: str
     name: str
     reaches_effect: bool
+    read_update: Callable[[str], dict[str, Any]]
 
 
 class DirectActions:
@@ -69,6 +76,8 @@ class DirectActions:
     ) -> Any:
         """Return the result of a node's function, which is about to run under `scope`."""
         on_host = self._journal.host.run
+        if (update := await on_host(self._ask_if_started(visit, scope))) is not None:
+            return as_node_result(update)
         await on_host(self._begin(visit, scope))
         try:
             result = await work()
@@ -78,7 +87,8 @@ class DirectActions:
         await on_host(self._end(scope, None))
         return result
 
-    async def _begin(self, visit: ActingVisit, scope: Scope) -> None:
+    async def _ask_if_started(self, visit: ActingVisit, scope: Scope) -> dict[str, Any] | None:
+        """Return the update that a human has entered for a visit, or None if the visit may run."""
         async with self._reading:
             if not self._has_read:
                 for record in await self._execution.use_logs(self._read_calls):
@@ -86,11 +96,28 @@ class DirectActions:
                         self._marks[record.arguments].append(record)
                 self._has_read = True
         event = self._describe_earlier_start(visit)
-        if event and not await self._has_declared_effects(visit):
-            identity = self._identify(visit)
-            about = b"undeclared action", identity, b"%d" % len(self._marks[identity])
-            risk = f"The node {visit.name!r} {event}. {_RISK}"
-            await ask_to_continue(self._execution, scope, about, risk)
+        if not event or await self._has_declared_effects(visit):
+            return None
+        identity = self._identify(visit)
+        about = b"undeclared action", identity, b"%d" % len(self._marks[identity])
+        choice = Question(
+            f"The node {visit.name!r} {event}. {_CHOICE}",
+            ("continue", "skip", "fail"),
+            cause="unknown_effect",
+        )
+        if await ask_or_fail(self._execution, scope, about, choice) == "continue":
+            return None
+        request = Question(
+            f"What should the node {visit.name!r} add to the state? Enter a JSON object, such as "
+            '{"field": "value"}, or {} for nothing.',
+            cause="unknown_effect",
+        )
+        request_id = digest_of_parts(*about, b"update")[:16]
+        return await wait_for_valid_answer(
+            self._execution, scope, request_id, request, visit.read_update
+        )
+
+    async def _begin(self, visit: ActingVisit, scope: Scope) -> None:
         self._running[scope] = visit
         if not visit.reaches_effect:
             await self._execution.request(self._add_mark(visit, "acting"))

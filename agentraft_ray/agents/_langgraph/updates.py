@@ -16,6 +16,7 @@ from agentraft_ray.agents._langgraph.values import ROOT, read_fields
 from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS
 
 __all__ = [
+    "GOTO",
     "RESERVED_KEYS",
     "GeneratedValues",
     "as_node_result",
@@ -24,10 +25,10 @@ __all__ = [
     "is_root_state",
 ]
 
-_GOTO = "__goto__"
+GOTO = "__goto__"
 _GRAPH = "__graph__"
 _PARTS = "__parts__"  # The updates of a node that returns several commands.
-RESERVED_KEYS = frozenset({_GOTO, _GRAPH, _PARTS})
+RESERVED_KEYS = frozenset({GOTO, _GRAPH, _PARTS})
 _MAX_DEPTH = 32
 
 
@@ -70,7 +71,7 @@ def _command_as_update(command: Command[Any]) -> dict[str, Any]:
     writes = command._update_as_tuples()
     targets = command.goto if isinstance(command.goto, list | tuple) else [command.goto]
     graph = {_GRAPH: command.graph} if command.graph else {}
-    route = {_GOTO: [*map(_describe_target, targets)], **graph} if targets else graph
+    route = {GOTO: [*map(_describe_target, targets)], **graph} if targets else graph
     if len(dict(writes)) == len(writes):
         return {**dict(writes), **route}
     # A reducer receives each write of a field.
@@ -89,9 +90,9 @@ def as_node_result(update: Mapping[str, Any]) -> Any:
     if _PARTS in update:
         parts = map(as_node_result, update[_PARTS])
         return [part if isinstance(part, Command) else Command(update=part) for part in parts]
-    fields = {key: value for key, value in update.items() if key not in (_GOTO, _GRAPH)}
+    fields = {key: value for key, value in update.items() if key not in (GOTO, _GRAPH)}
     written = fields.get(ROOT, fields or None)
-    targets = update.get(_GOTO) or []
+    targets = update.get(GOTO) or []
     if not (targets or update.get(_GRAPH)):
         return written
     if not isinstance(targets, list | tuple):  # A reviewer has typed one name.

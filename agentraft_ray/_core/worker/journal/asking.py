@@ -75,11 +75,13 @@ async def ask_to_continue(
 
 async def ask_or_fail(
     execution: Execution, scope: Scope, about: Iterable[bytes], question: Question
-) -> None:
-    """Ask a question that `about` identifies, and end the step if the answer is "fail"."""
-    if await wait_for_answer(execution, scope, digest_of_parts(*about)[:16], question) == "fail":
+) -> str:
+    """Return the answer to a question that `about` identifies, or end the step for "fail"."""
+    answer = await wait_for_answer(execution, scope, digest_of_parts(*about)[:16], question)
+    if answer == "fail":
         await execution.abort_with(
             NonRetryableError(
                 "a reviewer stopped the step, because it could repeat an effect or contradict one"
             )
         )
+    return answer

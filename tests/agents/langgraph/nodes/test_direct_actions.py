@@ -5,7 +5,7 @@ import asyncio
 import httpx
 import pytest
 from langgraph.graph import START, StateGraph
-from langgraph.types import RetryPolicy, Send, interrupt
+from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, OutputRejected, Step, Task, wrap
 from agentraft_ray.agents import Node, current_step, langgraph
@@ -309,3 +309,38 @@ async def test_outage_or_rejection_before_a_declared_effect_asks_nothing(
     async with opened(graph_step(model.chain(b=b), ACTS)) as coordinator:
         read_output(await coordinator.run(TASK))
     assert (paid, len(starts)) == (["7"], 2)
+
+
+async def test_human_enters_the_update_of_a_node_that_has_acted(model):
+    sent = []
+
+    def b(_):
+        sent.append("letter")
+        raise RuntimeError("No receipt.")
+
+    async with opened(graph_step(model.chain(b=b), ACTS)) as coordinator:
+        await coordinator.run(TASK)
+        for answer in ("skip", "sent", '{"bb": "R-1"}', '{"b": 1}', '{"__goto__": "d"}'):
+            await coordinator.answer("r", answer, by="clerk")
+            [reason] = (await coordinator.resume("r")).waiting_for
+            assert ("is not valid" in reason) == (answer != "skip")
+        await coordinator.answer("r", '{"b": "R-1"}', by="clerk")
+        assert read_output(await coordinator.resume("r"))["c"] == "c(R-1)"
+    assert sent == ["letter"]
+
+
+async def test_skipped_node_that_routes_needs_its_route():
+    def a(_):
+        raise RuntimeError("No receipt.")
+        return Command(goto="b")
+
+    graph = StateGraph(State).add_node("a", a).add_node("b", lambda _: {"b": "filed"})
+    step = graph_step(graph.add_edge(START, "a").compile(), {"a": Node(acts=True)})
+    async with opened(step) as coordinator:
+        await coordinator.run(TASK)
+        for answer in ("skip", "{}"):
+            await coordinator.answer("r", answer, by="clerk")
+            [reason] = (await coordinator.resume("r")).waiting_for
+        assert "__goto__" in reason
+        await coordinator.answer("r", '{"__goto__": "b"}', by="clerk")
+        assert read_output(await coordinator.resume("r"))["b"] == "filed"
