@@ -136,3 +136,48 @@ async def test_batch_and_evaluation_stop_before_the_first_row():
             await coordinator.batch([INPUTS], name="tickets", goal="Route it").aio.run()
     with pytest.raises(InvalidConfig, match=r"Priority\.HIGH"):
         await evaluate(step, [Task("Route it", INPUTS)])
+
+
+def compares_under_another_name(ctx):
+    from tests.coordinator.test_enum_inputs import Priority as Level
+
+    return ctx.task.inputs["priority"] == Level.HIGH
+
+
+def asks_for_the_class(ctx):
+    return isinstance(ctx.task.inputs["channel"], Channel)
+
+
+def passes_on(ctx):
+    return ctx.task.inputs["priority"]
+
+
+def compares_the_output(ctx):
+    return ctx.outputs["first"] == Priority.HIGH and bool(ctx.task.inputs["channel"])
+
+
+def returns_the_member(ctx):
+    return Priority(ctx.task.inputs["priority"])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (converts, compares),
+        (converts, compares_under_another_name),
+        (converts, asks_for_the_class),
+        (passes_on, compares_the_output),
+    ],
+)
+async def test_another_step_does_not_hide_the_comparison(first, second):
+    steps = Pipeline([Step("first", first), Step("second", second)])
+    async with wrap(steps, store="memory") as coordinator:
+        with pytest.raises(InvalidConfig, match="must be plain data"):
+            await coordinator.run(Task("Route it", INPUTS))
+
+
+@pytest.mark.parametrize("first", [returns_the_member, lambda _: Priority.HIGH])
+async def test_code_that_does_not_read_the_input_may_use_members(first):
+    steps = Pipeline([Step("first", first), Step("second", compares_the_output)])
+    async with wrap(steps, store="memory") as coordinator:
+        assert (await coordinator.run(Task("Route it", INPUTS))).output is True

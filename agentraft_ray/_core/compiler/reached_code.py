@@ -46,7 +46,7 @@ __all__ = [
     "call_digests",
     "check_code_digests",
     "find_call_digest",
-    "find_name_uses",
+    "list_name_uses",
     "reaches_effect",
     "reaches_sandbox",
     "step_code_digests",
@@ -135,8 +135,9 @@ class NameUses(NamedTuple):
     """The names in some code. A dotted name has only its last two parts, and a call only its last.
 
     Attributes:
-        words: See `Summary`, also for `called` and `identities`.
-        paths: The dotted names that the code reads.
+        words: Its names and string constants.
+        paths: The dotted names that it reads.
+        called: See `Summary`, also for `identities`.
         packages: The libraries that it uses.
     """
 
@@ -147,22 +148,46 @@ class NameUses(NamedTuple):
     packages: set[str]
 
 
-def find_name_uses(pipeline: Pipeline, general: Verifier) -> NameUses:
-    """Return the names in the code of a pipeline's steps, checks and guards."""
+def list_name_uses(pipeline: Pipeline, general: Verifier) -> list[NameUses]:
+    """Return the names in the code of each step with its guards, and of each check."""
+    outputs = frozenset(_output_classes(pipeline))
     packages = frozenset(package for step in pipeline.block for package in _packages(step))
-    known = _Known(frozenset(_output_classes(pipeline)), packages, counts_values=False)
-    reach = _Reach(known, with_descriptions=False)
+
+    def start_search() -> _Reach:
+        return _Reach(_Known(outputs, packages, counts_values=False), with_descriptions=False)
+
+    searches = []
+    checks = list(leaves_of(general))
     for step in pipeline.block:
+        searches.append(reach := start_search())
         reach.add_step(step)
-        reach.add_checks(leaves_of(as_verifier(step.verifier)) if step.verifier else ())
-    reach.add_checks(leaves_of(general))
-    reach.add_rules()
+        reach.add_rules()
+        checks += leaves_of(as_verifier(step.verifier)) if step.verifier else ()
+    for check in checks:
+        searches.append(reach := start_search())
+        reach.add_checks([check])
+    return [*map(_collect_names, searches)]
+
+
+def _collect_names(reach: _Reach) -> NameUses:
     summaries = reach.summaries
+    references = [reference for summary in summaries for reference in summary.references]
+    imported = {
+        path[0]: node.name
+        for path, owner, _ in references
+        for node, _ in owner.bindings.get(path[0], ())
+        if isinstance(node, Import) and node.name
+    }
+
+    def shorten(paths: Iterable[tuple[str, ...]]) -> set[tuple[str, ...]]:
+        """Return the ends of paths, without the aliases of imports."""
+        return {(imported.get(path[0], path[0]), *path[1:])[-2:] for path in paths if path}
+
     return NameUses(
-        words=reach.words,
-        paths={reference.path[-2:] for it in summaries for reference in it.references},
-        called={path[-1] for it in summaries for path in it.called if path},
-        identities={path[-2:] for it in summaries for path in it.identities},
+        words=reach.words.union(*(summary.texts for summary in summaries)),
+        paths=shorten(reference.path for reference in references),
+        called={path[-1] for summary in summaries for path in shorten(summary.called)},
+        identities=shorten(path for summary in summaries for path in summary.identities),
         packages={name.partition(".")[0] for name in reach.libraries},
     )
 

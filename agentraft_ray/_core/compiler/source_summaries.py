@@ -43,7 +43,8 @@ class Summary:
         calls: The functions that it defines, or passes on with a `name=`, by that name.
         effects: The functions that it passes to `once`, by the name of their effect.
         called: The dotted names that it calls.
-        identities: The dotted names that it compares with `is`.
+        identities: The dotted names that it compares with `is`, or passes to `isinstance`.
+        texts: Its string constants.
     """
 
     digest: str = ""
@@ -53,6 +54,7 @@ class Summary:
     effects: list[tuple[str, Binding]] = field(default_factory=list)
     called: set[tuple[str, ...]] = field(default_factory=set)
     identities: set[tuple[str, ...]] = field(default_factory=set)
+    texts: set[str] = field(default_factory=set)
 
 
 @lru_cache(maxsize=8192)
@@ -97,6 +99,8 @@ class _Reader:
             self.summary.references.append(Reference(path, owner, owner in self._inner))
             return path, []
         if isinstance(node, ast.Constant):
+            if isinstance(node.value, str):
+                self.summary.texts.add(node.value)
             return ["constant", node.value], []
         if isinstance(node, ast.Expr) and _is_text(node.value):
             return " ".join(str(getattr(node.value, "value", "")).split()), []
@@ -149,6 +153,8 @@ class _Reader:
                 summary.effects.append((_name_in(name), Binding(function, scope)))
             case ast.Compare(left, [ast.Is() | ast.IsNot()], [right]):
                 summary.identities |= {dotted_name(left), dotted_name(right)}
+            case ast.Call(func=ast.Name("isinstance"), args=[_, kind], keywords=[]):
+                summary.identities.add(dotted_name(kind))
             case ast.Call(args=[function, *_]):
                 summary.called.add(dotted_name(node.func))
                 for keyword in node.keywords:
