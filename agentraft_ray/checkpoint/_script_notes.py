@@ -22,26 +22,41 @@ def note_store(script: Path, store: Path, has_data: Callable[[Path], bool]) -> N
     """Remember the store of a script, unless the state directory is unusable.
 
     Raises:
-        InvalidConfig: Another store belongs to this path, or to a script of this name that is gone.
+        InvalidConfig: Another store belongs to this path, or to a script that is gone and had the
+            same name or content.
     """
-    content = os.fsencode(f"{script}\0{store}")
     with contextlib.suppress(OSError, RuntimeError):  # `Path.home` raises the latter.
         state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state")
-        folder = state / "agentraft" / "scripts" / script.name
-        note = folder / digest(content).hex()[:16]
-        if note.exists():
-            return
-        for other in private_folder(folder).iterdir():
-            old_script, _, old_store = os.fsdecode(other.read_bytes()).partition("\0")
-            if not old_store or Path(old_store).resolve() == store.resolve():
-                continue
-            is_replaced = Path(old_script) == script or not Path(old_script).exists()
-            if is_replaced and not has_data(Path(old_store)):
-                other.unlink(missing_ok=True)
-            elif is_replaced:
-                raise InvalidConfig(
-                    f"A script must keep its store, got {store} for {script}, but {old_script} "
-                    f"has stored its runs in {old_store}. To continue with that store, move it or "
-                    f"set AGENTRAFT_HOME={old_store}. If this is another program, delete {other}"
-                )
-        note.write_bytes(content)
+        folder = private_folder(state / "agentraft" / "scripts")
+        source = digest(script.read_bytes()).hex()
+        place = os.fsencode(f"{script}\0{store}")
+        note = folder / digest(place).hex()[:16]
+        if not note.exists():
+            for other in folder.iterdir():
+                # Another process may be writing or deleting that note.
+                with contextlib.suppress(FileNotFoundError):
+                    _check_note(other, script, source, store, has_data)
+        note.write_bytes(b"%s\0%s" % (place, source.encode()))
+
+
+def _check_note(
+    note: Path, script: Path, source: str, store: Path, has_data: Callable[[Path], bool]
+) -> None:
+    """Raise InvalidConfig if a note is about `script` and another store. Delete an obsolete one."""
+    parts = os.fsdecode(note.read_bytes()).split("\0")
+    if len(parts) != 3:
+        return
+    old_script, old_store, old_source = Path(parts[0]), Path(parts[1]), parts[2]
+    if old_script != script and os.path.lexists(old_script):
+        return
+    if not has_data(old_store):
+        note.unlink()
+        return
+    is_same_program = old_script.name == script.name or old_source == source
+    if is_same_program and old_store.resolve() != store.resolve():
+        move = "" if has_data(store) else f", or move it to {store}"
+        raise InvalidConfig(
+            f"A script must keep its store, got {store} for {script}, but {old_script} has stored "
+            f"its runs in {old_store}. To continue with that store, set AGENTRAFT_HOME={old_store}"
+            f"{move}. If this is another program, delete {note}"
+        )

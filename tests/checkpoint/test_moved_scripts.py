@@ -118,3 +118,11 @@ def test_tool_outside_any_project_serves_several_projects(machine: Machine) -> N
     (tool := machine.root / "tools" / "job.py").write_text(SCRIPT)
     for name in ("north", "south"):
         assert not machine.run(tool, cwd=machine.create_project(name, None))
+
+
+def test_script_that_is_renamed_as_it_moves_stops(machine: Machine) -> None:
+    script = machine.create_project("old") / "job.py"
+    assert not machine.run(script)
+    assert "AGENTRAFT_HOME=" in machine.run(
+        script.rename(machine.create_project("new", None) / "job_v2.py")
+    )
