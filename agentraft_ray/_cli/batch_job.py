@@ -129,7 +129,7 @@ class BatchCommandRun:
             self._line.end(progress_text(status), status.done, status.total)
         print_status(self._printer, status, causes, report, with_advice=not is_interrupted)
         if is_interrupted:
-            rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
+            rest = " On a named deployment, rows in progress continue." if self._on_cluster else ""
             self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")
             return INTERRUPTED
         if self._output is not None:

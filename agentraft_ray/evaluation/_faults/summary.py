@@ -177,7 +177,7 @@ class EvaluationSummary:
         real_errors: The outcomes of labelled wrong outputs, by their population.
         blame: The number of trials with each value of `TrialRun.blame`.
         places: The results at each place, by category and then worst first.
-        nodes: The results in each node of a graph, with the most undetected faults first.
+        nodes: The results in each node of a graph, with the highest silent rate first.
         missing_checks: For each step with a graph, the ``checks=`` argument that lists the nodes
             which have no check, and whose faults have shipped or may have.
         matrix: The results of each kind of fault in each step.
@@ -464,7 +464,7 @@ def _nodes(found: _Tallies, silent: str) -> tuple[NodeResult, ...]:
         for (step, node), tally in found.nodes.items()
         if tally.counts.total()
     ]
-    return tuple(sorted(nodes, key=lambda it: (-it.silent, -it.unnoticed, it.step, it.node)))
+    return tuple(sorted(nodes, key=_weakest_first))
 
 
 def _missing_checks(nodes: Sequence[NodeResult]) -> dict[str, str]:
@@ -658,3 +658,8 @@ def _paired_clean_runs(
 ) -> Iterable[tuple[CleanRun, CleanRun]]:
     earlier = {run.task_id: run for run in baseline.clean_runs}
     return ((earlier[run.task_id], run) for run in current.clean_runs if run.task_id in earlier)
+
+
+def _weakest_first(node: NodeResult) -> tuple[float, int, int, str, str]:
+    share = node.silent / max(node.trials, 1)
+    return -share, -node.silent, -node.unnoticed, node.step, node.node
