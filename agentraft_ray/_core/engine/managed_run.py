@@ -144,8 +144,8 @@ class PendingRun[P: HostedPipeline]:
     Attributes:
         rewound: A description of the records that the log has lost, or "".
         passive: See `RunRequest`, also for `is_adoption` and `is_awaited`.
-        yields_until: The event loop time until which a passive run is left to another live owner,
-            whatever it waits for.
+        yields_until: The event loop time until which a run that waits for a timer is left to
+            another live owner that has taken it over.
         is_released: Whether the last caller that followed the run has stopped following it.
         is_suspended: Whether the `Follower.suspends_run` of that caller is set.
         was_registered: Whether the run was active or unloaded in this manager until now.

@@ -13,6 +13,7 @@ from agentraft_ray import (
     Budget,
     Event,
     EventType,
+    InMemoryCheckpointStore,
     Pipeline,
     RulesVerifier,
     Step,
@@ -171,3 +172,16 @@ async def test_submitted_run_keeps_probing_a_service_that_has_never_responded(
         assert (awaited.status, awaited.resume_at) == ("waiting", None)
         handle = await coordinator.submit(Task("t"))
         assert (await handle.result()).success
+
+
+@pytest.mark.slow
+async def test_two_callers_do_not_take_a_run_from_each_other_during_an_outage() -> None:
+    provider = Provider(outage_s=3.0)
+    store = InMemoryCheckpointStore()
+    step, task = Step("ask", provider), Task("t", id="r")
+    async with wrap(step, store=store) as first, wrap(step, store=store) as second:
+        results = await asyncio.gather(first.run(task), second.run(task))
+    [meta] = await store.metas(["r"])
+    assert [result.output for result in results] == ["An answer."] * 2
+    assert provider.paid == {"r": 1}
+    assert meta.token.epoch <= 3

@@ -300,11 +300,7 @@ class RunRestorer[P: HostedPipeline]:
         pending.rewound = (
             pending.rewound or self._recovery.describe_lost_records(run_id, meta) or rewound
         )
-        if (
-            pending.passive
-            and not pending.rewound
-            and (watch := await self._reason_to_yield(pending, state)) is not None
-        ):
+        if not pending.rewound and (watch := await self._reason_to_yield(pending, state)):
             return watch
         trace = start_run_trace(hosted.plan, run_id, admitted.trace)
         lapses = self._owner.lapses
@@ -353,12 +349,16 @@ class RunRestorer[P: HostedPipeline]:
         If so, return the change in the store to wait for. Return None if this manager should take
         ownership of the run.
         """
-        if (waits := state.parked) is None:
+        left_s = pending.yields_until - asyncio.get_running_loop().time()
+        if (waits := state.parked) is None or (not pending.passive and left_s <= 0):
             return None
         run_id = pending.run_id
         owner = state.token.owner
         changed = Condition(lambda now: now.index != state.index)
         need = await find_need(self._logs, run_id, waits, state)
+        # Two callers would otherwise take the run from each other until its timer fires.
+        if not pending.passive and need is not RunNeed.TIMER:
+            return None
         if needs_operator(waits) or (need is RunNeed.RESUME and pending.is_adoption):
             return _Watch(changed)
         if (
@@ -372,7 +372,6 @@ class RunRestorer[P: HostedPipeline]:
         decided = changed._replace(commands=True)
         if need is RunNeed.DECISION:
             return _Watch(decided)
-        left_s = pending.yields_until - asyncio.get_running_loop().time()
         if left_s <= 0 or not await self._logs.store.lease_alive(owner):
             return None
         return _Watch(decided._replace(owner=owner), left_s)
