@@ -769,6 +769,8 @@ class StepJournal:
             )
         execution.failures.note_call()
         covers_effect = execution.is_recorded(scope.path) and self.history.note_replay(scope.path)
+        if covers_effect:
+            execution.undelivered.add(scope.path)
 
         def result(bridge: Bridge) -> Any:
             call = kind(execution, bridge, scope, spec, self._finished)

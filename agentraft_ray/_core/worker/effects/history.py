@@ -404,6 +404,11 @@ class EffectHistory:
         execution = self.execution
         for scope in self.find_undelivered():
             self.note_abandoned(scope)
+        # The step has requested these effects again, but has returned before their replay.
+        for path in list(execution.undelivered):
+            for effect in self._within.get(path, ()):
+                self._requested.discard(effect.id)
+                self.is_stale = self.has_stopped = True
         for scope, task in list(self.open_children.items()):
             if task is not None and not scope.is_in_effect:
                 task.cancel()

@@ -529,7 +529,10 @@ class StepCall:
         execution = self.execution
         if not execution.is_recorded(self.scope.path):
             return None
-        record = await self.bridge.on_host(self._replay_record())
+        try:
+            record = await self.bridge.on_host(self._replay_record())
+        finally:
+            execution.undelivered.discard(self.scope.path)
         if record is None:
             return None
         if record.is_generated:

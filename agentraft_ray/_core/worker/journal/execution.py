@@ -105,6 +105,7 @@ class Execution:
         deliveries: A counter that increases whenever a call succeeds or is replayed.
         outcomes: The number of results and errors that step code has received from calls.
         recorded_bytes: The size of the arguments and results that this execution has recorded.
+        undelivered: The paths of the requested calls that cover an effect, until they are replayed.
         has_generated: Whether the latest outcome that step code received came from a model.
         reply: That outcome, encoded, if it is a result.
         has_generating_child: Whether the steps of a child run have used a model.
@@ -136,6 +137,7 @@ class Execution:
         self.is_budget_spent = False
         self.budget = StepBudget(self, replay)
         self.deliveries = self.outcomes = self.recorded_bytes = 0
+        self.undelivered: set[bytes] = set()
         self.has_generated = self.has_generating_child = False
         self.reply: bytes | None = None
         self.pause: Pause | None = None

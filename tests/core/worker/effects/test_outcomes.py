@@ -271,6 +271,41 @@ async def test_step_cannot_cancel_a_payment_and_commit_without_its_result(iterat
     assert (result.status, result.output) in {("waiting", None), ("succeeded", "paid")}
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("iterations", [0, 4, 12, 30])
+async def test_retry_cannot_commit_before_it_has_replayed_a_payment(iterations, is_nested) -> None:
+    has_quote = asyncio.Event()
+    service = Service()
+
+    async def step(ctx: StepContext) -> str:
+        receipts = []
+
+        async def pay() -> str:
+            await has_quote.wait()
+            return await service("pay")
+
+        async def checkout() -> str:
+            return await ctx.once("pay", pay)
+
+        async def keep_receipt() -> None:
+            receipts.append(await (ctx.call(checkout, name="cart") if is_nested else checkout()))
+
+        payment = asyncio.create_task(keep_receipt())
+        await ctx.once("quote", service, "quote")
+        if not ctx.attempt:
+            has_quote.set()
+            await payment
+            raise ValueError("The form is incomplete.")
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        payment.cancel()
+        return "paid" if receipts else "not paid"
+
+    result = await run_with_answers(coordinator_for(step))
+    assert (result.status, result.output) in {("waiting", None), ("succeeded", "paid")}
+    assert service.calls.count("pay") == 1
+
+
 async def test_fork_asks_about_an_effect_that_raised() -> None:
     service = Service(pay=[KeyError("id")])
 

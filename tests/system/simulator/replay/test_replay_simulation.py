@@ -50,6 +50,7 @@ REGRESSIONS = {
     1164711: "parallel branches keep their order after a lost reply",
     1164086: "a lost reply changes no outcome that the step has received",
     1164634: "a child whose model fails for good also gets a try without the draft",
+    1600708: "a step returns before the replay of an effect that it has cancelled",
     91701265: "the cancellation of a waived effect is still replayed",
 }
 
