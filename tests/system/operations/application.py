@@ -92,9 +92,9 @@ class Application:
             passes = amount <= await trace.read(remaining, order_id)
             await self._process.reach("after the rules")
             if passes:
-                self._ticket.latest = Refund(order_id, amount)
-                self._ticket.verdicts[self._ticket.latest] += 1
-                self._ticket.passed.add(self._ticket.latest)
+                self._ticket.note_latest(checked := Refund(order_id, amount))
+                self._ticket.verdicts[checked] += 1
+                self._ticket.passed.add(checked)
             return passes
 
         @guard.before(refund)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentraft_ray import RunResult, Task
+from agentraft_ray.agents import current_step
 from agentraft_ray.checkpoint._retention import Retention
 from tests.system.operations.agent import Agent
 from tests.system.operations.bank import FAULTS, Bank, Refund
@@ -90,7 +91,7 @@ class Ticket:
         passed: The refunds that have ever had a passing verdict.
         executions: The refund and fault of each execution of the tool.
         unchecked: The refunds that were executed without a verdict.
-        latest: The refund that a running step has checked or executed last.
+        latest: The refund that each running step has checked or executed last, by run and step.
         in_doubt: The number of ambiguous or interrupted executions of each refund.
         unfinished: The effects around the tool whose function has raised or was suspended.
         was_interrupted: Whether a run has crashed, or was forked while it executed.
@@ -113,7 +114,7 @@ class Ticket:
     passed: set[Refund] = field(default_factory=set)
     executions: list[tuple[Refund, str]] = field(default_factory=list)
     unchecked: list[Refund] = field(default_factory=list)
-    latest: Refund | None = None
+    latest: dict[tuple[str, str], Refund] = field(default_factory=dict)
     in_doubt: Counter[Refund] = field(default_factory=Counter)
     unfinished: Counter[Refund] = field(default_factory=Counter)
     was_interrupted: bool = False
@@ -144,8 +145,12 @@ class Ticket:
 
     def note_interruption(self) -> None:
         self.was_interrupted = True
-        if self.latest is not None:
-            self.in_doubt[self.latest] += 1
+        self.in_doubt.update(set(self.latest.values()))
+
+    def note_latest(self, refund: Refund) -> None:
+        """Note the refund at which an interruption would find the calling step."""
+        ctx = current_step()
+        self.latest[ctx.run_id, ctx.step_name] = refund
 
     def note_execution(self, refund: Refund, *, is_keyed: bool) -> str:
         """Record a request to the bank, and return the name of its fault."""
@@ -154,7 +159,7 @@ class Ticket:
         elif not (is_keyed and self.in_doubt[refund]):  # A repeat with a key keeps its verdicts.
             self.unchecked.append(refund)
         fault = self.faults.pop(0) if self.faults else "none"
-        self.latest = refund
+        self.note_latest(refund)
         self.executions.append((refund, fault))
         # A failed repetition leaves the doubt, and no tool is declared atomic.
         is_outage = fault in ("429 before", "no connection before")

@@ -270,7 +270,7 @@ class World:
             oracle.check_payments(ticket, self.bank)
             oracle.check_ledger(ticket, self.bank)
             ticket.verdicts.clear()
-            ticket.latest = None
+            ticket.latest.clear()
         for run in runs:
             for wait in self.waits[run]:
                 if (wait.run_id, wait.id) not in self._unanswered:
