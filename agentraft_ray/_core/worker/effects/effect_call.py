@@ -260,6 +260,7 @@ class EffectCall(StepCall):
         history = self._history
         is_own = holder.lineage == history.catalog.lineage and holder.effect != self.id
         if is_own and history.is_open(holder.effect):  # Its own call is settling the outcome.
+            self._gate.leave(self.scope)  # That call may be behind this one in the queue.
             await self.execution.wait_for_others(self.scope, POLL_S, is_ours=False)
         elif await history.is_current(ledger):
             await self._lease.wait_for_unknown(holder)

@@ -84,3 +84,30 @@ async def test_resolved_effect_needs_no_further_answer(answers: list[str]) -> No
             await coordinator.answer(TASK.id, answer)
             result = await coordinator.resume(TASK.id)
         assert result.success
+
+
+async def test_call_lets_the_holder_of_its_entity_pass_in_the_queue() -> None:
+    service = Service(a=[KeyError()])
+    guard = Guard()
+    calls = [("a", 5)]
+
+    @guard.effect(entity="order")
+    async def refund(order: str, amount: int) -> str:
+        return await service(order)
+
+    @guard.before(refund)
+    def is_small(amount: int) -> bool:
+        return amount < 50
+
+    async def step(_: StepContext) -> Any:
+        return await asyncio.gather(*(refund(*call) for call in calls))
+
+    async with coordinator_for(step) as coordinator, asyncio.timeout(20):
+        assert (await coordinator.run(TASK)).status == "waiting"
+        calls[:0] = [("b", 7), ("a", 6)]  # The other two calls queue up behind the first.
+        run_id = await coordinator.fork(TASK.id, "step")
+        for answer in ("yes", "R-1"):
+            assert (await coordinator.resume(run_id)).status == "waiting"
+            await coordinator.answer(run_id, answer)
+        assert (await coordinator.resume(run_id)).output[2] == "R-1"
+    assert sorted(service.calls) == ["a", "a", "b"]
