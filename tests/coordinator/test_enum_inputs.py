@@ -181,3 +181,45 @@ async def test_code_that_does_not_read_the_input_may_use_members(first):
     steps = Pipeline([Step("first", first), Step("second", compares_the_output)])
     async with wrap(steps, store="memory") as coordinator:
         assert (await coordinator.run(Task("Route it", INPUTS))).output is True
+
+
+def converts_another_value(ctx):
+    return Priority("low") is Priority.LOW and ctx.task.inputs["priority"] == Priority.HIGH
+
+
+def validates_another_value(ctx):
+    priority = ctx.task.inputs.get("priority")
+    return priority in (Priority.HIGH, Ticket(priority="low").priority)
+
+
+def converts_only_for_the_name(ctx):
+    priority: Priority = ctx.task.inputs["priority"]
+    match priority:
+        case Priority.HIGH | Priority.LOW:
+            return Priority(priority).name
+    return "unknown"
+
+
+@pytest.mark.parametrize(
+    "function", [converts_another_value, validates_another_value, converts_only_for_the_name]
+)
+async def test_conversion_does_not_hide_a_comparison_in_the_same_step(function):
+    async with wrap(Step("route", function), store="memory") as coordinator:
+        with pytest.raises(InvalidConfig, match="must be plain data"):
+            await coordinator.run(Task("Route it", INPUTS))
+
+
+def converts_in_place(ctx):
+    priority = ctx.task.inputs["priority"]
+    priority = Priority(priority)
+    return priority == Priority.HIGH
+
+
+def converts_with_map(ctx):
+    return Priority.HIGH in map(Priority, [ctx.task.inputs["priority"]])
+
+
+@pytest.mark.parametrize("function", [converts_in_place, converts_with_map])
+async def test_other_forms_of_the_conversion_run(function):
+    async with wrap(Step("route", function), store="memory") as coordinator:
+        assert (await coordinator.run(Task("Route it", INPUTS))).output is True

@@ -45,6 +45,9 @@ def _expects_member(pipeline: Pipeline, input_name: object, member: Enum) -> boo
     """Return True if code reads the input without a conversion, and may meet a member."""
     uses = _uses[pipeline]
     kind = type(member)
+    with_members = {(input_name, (kind.__name__, name)) for name in kind.__members__}
+    if member != member.value and any(it.compared_inputs & with_members for it in uses):
+        return True
     readers = [it for it in uses if input_name in it.words and not _converts(it, kind)]
     if any(_names_member(it, member) for it in readers):
         return True

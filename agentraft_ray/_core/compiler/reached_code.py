@@ -137,7 +137,7 @@ class NameUses(NamedTuple):
     Attributes:
         words: Its names and string constants.
         paths: The dotted names that it reads.
-        called: See `Summary`, also for `identities`.
+        called: See `Summary`, also for `identities` and `compared_inputs`.
         packages: The libraries that it uses.
     """
 
@@ -145,6 +145,7 @@ class NameUses(NamedTuple):
     paths: set[tuple[str, ...]]
     called: set[str]
     identities: set[tuple[str, ...]]
+    compared_inputs: set[tuple[str, tuple[str, ...]]]
     packages: set[str]
 
 
@@ -188,6 +189,12 @@ def _collect_names(reach: _Reach) -> NameUses:
         paths=shorten(reference.path for reference in references),
         called={path[-1] for summary in summaries for path in shorten(summary.called)},
         identities=shorten(path for summary in summaries for path in summary.identities),
+        compared_inputs={
+            (name, end)
+            for summary in summaries
+            for name, path in summary.compared_inputs
+            for end in shorten([path])
+        },
         packages={name.partition(".")[0] for name in reach.libraries},
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
@@ -44,6 +45,8 @@ class Summary:
         effects: The functions that it passes to `once`, by the name of their effect.
         called: The dotted names that it calls.
         identities: The dotted names that it compares with `is`, or passes to `isinstance`.
+        compared_inputs: The names of the task's inputs that it compares as they are, each with a
+            dotted name on the other side.
         texts: Its string constants.
     """
 
@@ -54,6 +57,7 @@ class Summary:
     effects: list[tuple[str, Binding]] = field(default_factory=list)
     called: set[tuple[str, ...]] = field(default_factory=set)
     identities: set[tuple[str, ...]] = field(default_factory=set)
+    compared_inputs: set[tuple[str, tuple[str, ...]]] = field(default_factory=set)
     texts: set[str] = field(default_factory=set)
 
 
@@ -144,6 +148,7 @@ class _Reader:
 
     def _note(self, node: ast.AST, scope: SourceScope) -> None:
         summary = self.summary
+        summary.compared_inputs.update(_list_compared_inputs(node, scope))
         match node:
             case ast.Attribute(attr=word) | ast.keyword(arg=str(word)):
                 summary.words.add(word)
@@ -156,10 +161,43 @@ class _Reader:
             case ast.Call(func=ast.Name("isinstance"), args=[_, kind], keywords=[]):
                 summary.identities.add(dotted_name(kind))
             case ast.Call(args=[function, *_]):
-                summary.called.add(dotted_name(node.func))
+                is_mapped = dotted_name(node.func) == ("map",)
+                summary.called.add(dotted_name(function if is_mapped else node.func))
                 for keyword in node.keywords:
                     if keyword.arg in ("name", "name_override"):
                         summary.calls.append((_name_in(keyword.value), Binding(function, scope)))
+
+
+def _list_compared_inputs(
+    node: ast.AST, scope: SourceScope
+) -> Iterator[tuple[str, tuple[str, ...]]]:
+    match node:
+        case ast.Compare(left, _, comparators):
+            sides = [left, *comparators]
+        case ast.Match(subject, cases):
+            patterns = (it for case in cases for it in ast.walk(case.pattern))
+            sides = [subject, *(it.value for it in patterns if isinstance(it, ast.MatchValue))]
+        case _:
+            return
+    for name in filter(None, (_input_in(side, scope) for side in sides)):
+        for side in sides:
+            yield from ((name, dotted_name(it)) for it in getattr(side, "elts", [side]))
+
+
+def _input_in(node: ast.AST | None, scope: SourceScope) -> str:
+    """Return the name of the task's input that an expression or its only assignment reads."""
+    if isinstance(node, ast.Name):
+        match scope.find(node.id).bindings.get(node.id):
+            case [Binding(ast.Assign(value=value) | ast.AnnAssign(value=value))]:
+                node = value
+    match node:
+        case ast.Subscript(ast.Attribute(attr="inputs"), ast.Constant(str(name))):
+            return name
+        case ast.Call(
+            ast.Attribute(ast.Attribute(attr="inputs"), "get"), [ast.Constant(str(name)), *_]
+        ):
+            return name
+    return ""
 
 
 def _is_text(node: ast.AST) -> bool:
