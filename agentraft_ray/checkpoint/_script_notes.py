@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -57,6 +58,7 @@ def _check_note(
         move = "" if has_data(store) else f", or move it to {store}"
         raise InvalidConfig(
             f"A script must keep its store, got {store} for {script}, but {old_script} has stored "
-            f"its runs in {old_store}. To continue with that store, set AGENTRAFT_HOME={old_store}"
-            f"{move}. If this is another program, delete {note}"
+            f"its runs in {old_store}. To continue with that store, set "
+            f"AGENTRAFT_HOME={shlex.quote(str(old_store))}{move}. "
+            f"If this is another program, delete {note}"
         )

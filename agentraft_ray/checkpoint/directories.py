@@ -6,6 +6,7 @@ It is in the project or in `AGENTRAFT_HOME`, but never in a directory that Ray d
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from itertools import takewhile
 from pathlib import Path
@@ -58,8 +59,8 @@ def _find_project_store() -> Path:
         if _has_store(other) and other.resolve() != chosen.resolve():
             raise InvalidConfig(
                 f"The embedded store must have one location, got {chosen} from the project and a "
-                f"store in {other}. To continue with that store, set AGENTRAFT_HOME={other}, or "
-                "directory in the settings file."
+                f"store in {other}. To continue with that store, set "
+                f"AGENTRAFT_HOME={shlex.quote(str(other))}, or directory in the settings file."
             )
     # A script outside the project is a tool, which has a store in each project that it serves.
     script = None if has_changed_directory() else script_path()

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -126,3 +127,12 @@ def test_script_that_is_renamed_as_it_moves_stops(machine: Machine) -> None:
     assert "AGENTRAFT_HOME=" in machine.run(
         script.rename(machine.create_project("new", None) / "job_v2.py")
     )
+
+
+def test_setting_in_the_message_can_be_pasted_into_a_shell(machine: Machine) -> None:
+    script = machine.create_project("Ann's old project") / "job.py"
+    assert not machine.run(script)
+    script = script.rename(machine.create_project("new", None) / "job.py")
+    [setting] = shlex.split(re.findall(r"set (AGENTRAFT_HOME=.*), or", machine.run(script))[-1])
+    assert not machine.run(script, AGENTRAFT_HOME=setting.partition("=")[2])
+    assert machine.payments == 1
