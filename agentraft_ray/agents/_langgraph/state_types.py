@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import Any
 
-from langgraph.channels import BaseChannel, LastValue
+from langgraph.channels import BaseChannel, BinaryOperatorAggregate, LastValue
 from langgraph.constants import END
 from pydantic import BaseModel, ValidationError
 
@@ -68,11 +69,25 @@ def read_entered_update(graph: Any, node: str, text: str) -> dict[str, Any]:
         raise ValueError(problem.replace("the edit", "the update", 1))
     if unknown := sorted(update.keys() & RESERVED_KEYS - {GOTO}):
         raise ValueError(f"the update must have fields of the state, got {unknown[0]!r}")
+    for name, channel in list_fields(graph).items():
+        if name in update and isinstance(channel, BinaryOperatorAggregate):
+            _try_reducer(name, channel, update[name])
     targets = [*graph.builder.nodes, END]
     # Without its route, the graph would silently end at this node.
     if (GOTO in update or _may_route(graph, node)) and update.get(GOTO) not in targets:
         raise ValueError(f'"{GOTO}" must name the next node, one of {", ".join(targets)}')
     return update
+
+
+def _try_reducer(name: str, channel: BinaryOperatorAggregate[Any], value: Any) -> None:
+    """Raise ValueError if a reducer rejects a value for an empty field."""
+    try:
+        BinaryOperatorAggregate(channel.typ, channel.operator).update([deepcopy(value)])
+    except (TypeError, ValueError) as error:
+        reason = str(error).partition("\n")[0]
+        raise ValueError(f"the field {name!r} rejects its value: {reason}") from None
+    except LookupError:
+        pass  # The reducer needs the field's real value.
 
 
 def _may_route(graph: Any, node: str) -> bool:

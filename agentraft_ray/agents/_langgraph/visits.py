@@ -291,6 +291,8 @@ class Visits:
         if isinstance(cause, OutputRejected) and cause.blame:
             await self._blame(place, cause)
         if not node.has_handler:
+            if node.may_act_directly:  # An ordinary retry would verify the same update again.
+                failure.args = (f"{failure} For another update, retry with fresh=True (--fresh).",)
             await fail(self._run.journal, failure)
 
     async def _blame(self, accuser: NodePlace, finding: OutputRejected) -> NoReturn:

@@ -1,10 +1,11 @@
 """A node that acts without declaring an effect runs again only if a human agrees."""
 
 import asyncio
+from typing import Annotated
 
 import httpx
 import pytest
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START, StateGraph, add_messages
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, OutputRejected, Step, Task, wrap
@@ -344,3 +345,51 @@ async def test_skipped_node_that_routes_needs_its_route():
         assert "__goto__" in reason
         await coordinator.answer("r", '{"__goto__": "b"}', by="clerk")
         assert read_output(await coordinator.resume("r"))["b"] == "filed"
+
+
+class Conversation(State):
+    messages: Annotated[list, add_messages]
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        '{"log": "sent"}',
+        '{"messages": [{"role": "assistent", "content": "Sent."}]}',
+        '{"messages": [{"content": "Sent."}]}',
+    ],
+)
+async def test_update_that_a_reducer_rejects_is_requested_again(update):
+    def a(_):
+        raise RuntimeError("No receipt.")
+
+    graph = StateGraph(Conversation).add_node("a", a).add_edge(START, "a").compile()
+    async with opened(graph_step(graph, {"a": Node(acts=True)})) as coordinator:
+        await coordinator.run(TASK)
+        for answer in ("skip", update):
+            await coordinator.answer("r", answer, by="clerk")
+            result = await coordinator.resume("r")
+        assert "is not valid" in "".join(result.waiting_for), result.error
+        await coordinator.answer("r", '{"log": ["sent"], "messages": "Sent."}', by="clerk")
+        assert read_output(await coordinator.resume("r"))["log"] == ["sent"]
+
+
+async def test_fresh_retry_asks_for_the_update_that_the_check_has_rejected(model):
+    sent = []
+
+    def b(_):
+        sent.append("letter")
+        return {"b": "no receipt"}
+
+    def has_receipt(output) -> bool:
+        return output["b"].startswith("R-")
+
+    step = graph_step(model.chain(b=b), {"b": Node(has_receipt, acts=True)})
+    async with opened(step) as coordinator:
+        assert "fresh=True" in (await coordinator.run(TASK)).error
+        await coordinator.retry("r", fresh=True)
+        for answer in ("skip", '{"b": "R-1"}'):
+            assert (await coordinator.resume("r")).status == "waiting"
+            await coordinator.answer("r", answer, by="clerk")
+        assert read_output(await coordinator.resume("r"))["b"] == "R-1"
+    assert sent == ["letter"]
