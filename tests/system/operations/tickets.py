@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentraft_ray import RunResult, Task
-from agentraft_ray.agents import current_step
+from agentraft_ray._util.running_step import running_step
 from agentraft_ray.checkpoint._retention import Retention
 from tests.system.operations.agent import Agent
 from tests.system.operations.bank import FAULTS, Bank, Refund
@@ -149,7 +149,7 @@ class Ticket:
 
     def note_latest(self, refund: Refund) -> None:
         """Note the refund at which an interruption would find the calling step."""
-        ctx = current_step()
+        ctx = running_step.get()
         self.latest[ctx.run_id, ctx.step_name] = refund
 
     def note_execution(self, refund: Refund, *, is_keyed: bool) -> str:
