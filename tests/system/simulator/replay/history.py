@@ -193,10 +193,10 @@ class History:
     def received(self, request: Request, outcome: str) -> None:
         """Check an outcome that step code receives."""
         key, tick = request.key, next(self._ticks)
-        self._first_ticks.setdefault((key, outcome), tick)
+        is_new = self._first_ticks.setdefault((key, outcome), tick) == tick
         if missing := [token for token in TOKEN.findall(outcome) if token not in self._durable]:
             self._fail("an outcome is recorded before the step sees it", f"{key}: {missing}")
-        if outcome.startswith("error") and self._effects.get(key) in self.unknown:
+        if is_new and outcome.startswith("error") and self._effects.get(key) in self.unknown:
             self._fail("an unknown outcome does not reach the step", f"{key}: {outcome}")
         if request.runs_once and not outcome.startswith("error"):
             (self.cancelled if outcome == CANCELLED else self._receipts).add(self._effects[key])
@@ -390,6 +390,10 @@ class History:
             )
 
     def _rewind(self) -> None:
+        # An earlier attempt's outcome may have been recorded again, behind the last effect.
+        for key in self.trace.requested.keys() - self._effects.keys():
+            if key in self._entries and self._entries[key].order is None:
+                del self._entries[key]
         is_protected = self._protected()
         self._retry(
             keep=lambda entry: is_protected(entry) and not entry.has_failed,

@@ -242,8 +242,11 @@ class Interpreter:
             and "run.1." not in outcome
             and "refused it" not in outcome
             and "EffectRepeated" not in outcome
-            # A human may give the step any error of an effect.
-            and not (request.runs_once and self.world.seen["answer error"])
+            # A human may give the step any error of an effect, which calls around it pass on.
+            and not (
+                (request.runs_once or "CallFailed: 'pay" in outcome)
+                and self.world.seen["answer error"]
+            )
         ):
             self.world.fail(
                 "an outage is not an outcome"

@@ -51,6 +51,9 @@ REGRESSIONS = {
     1164086: "a lost reply changes no outcome that the step has received",
     1164634: "a child whose model fails for good also gets a try without the draft",
     1600708: "a step returns before the replay of an effect that it has cancelled",
+    1700065: "a blocked call is replayed after an equal call has an unknown outcome",
+    1700085: "a rejection discards an outcome that was recorded again behind the last effect",
+    1700799: "an effect's error that a human has confirmed passes through an outer call",
     91701265: "the cancellation of a waived effect is still replayed",
 }
 
