@@ -43,7 +43,7 @@ class Summary:
         words: All its names, attributes and keywords.
         calls: The functions that it defines, or passes on with a `name=`, by that name.
         effects: The functions that it passes to `once`, by the name of their effect.
-        called: The dotted names that it calls.
+        called: The dotted names that it calls, directly or through `map`.
         identities: The dotted names that it compares with `is`, or passes to `isinstance`.
         compared_inputs: The names of the task's inputs that it compares as they are, each with a
             dotted name on the other side.

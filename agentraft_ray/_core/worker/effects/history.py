@@ -408,7 +408,7 @@ class EffectHistory:
         for path in list(execution.undelivered):
             for effect in self._within.get(path, ()):
                 self._requested.discard(effect.id)
-                self.is_stale = self.has_stopped = True
+                self.is_stale = True
         for scope, task in list(self.open_children.items()):
             if task is not None and not scope.is_in_effect:
                 task.cancel()

@@ -347,6 +347,23 @@ async def test_skipped_node_that_routes_needs_its_route():
         assert read_output(await coordinator.resume("r"))["b"] == "filed"
 
 
+async def test_rollback_to_an_earlier_node_asks(model):
+    sent = []
+
+    def b(_):
+        sent.append("letter")
+        return {"b": "sent"}
+
+    def blame_a(output) -> bool:
+        raise OutputRejected("The address is wrong.", blame="a")
+
+    model.answers["a"] = lambda _, is_hinted: "new address" if is_hinted else "old address"
+    checks = {"a": None, **ACTS, "c": blame_a}
+    async with opened(graph_step(model.chain(b=b), checks)) as coordinator:
+        assert_asks(await coordinator.run(TASK), "'b#1'")
+    assert sent == ["letter"]
+
+
 class Conversation(State):
     messages: Annotated[list, add_messages]
 
