@@ -770,7 +770,9 @@ class StepJournal:
         execution.failures.note_call()
         covers_effect = execution.is_recorded(scope.path) and self.history.note_replay(scope.path)
         if covers_effect:
-            execution.undelivered.add(scope.path)
+            execution.undelivered[scope.path] = None
+        elif kind is not StepCall:  # The step may be acting in place of a cancelled call.
+            self.history.abandon_replays(only_cancelled=True)
 
         def result(bridge: Bridge) -> Any:
             call = kind(execution, bridge, scope, spec, self._finished)

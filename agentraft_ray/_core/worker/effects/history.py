@@ -79,6 +79,7 @@ class EffectHistory:
         self._requested: set[bytes] = set()
         self._received: set[bytes] = set()  # those whose result has reached the step's code
         self._open_calls: dict[Scope, bytes] = {}  # the ids that calls in progress have requested
+        self._abandoned_replays: set[bytes] = set()  # their paths
         self._excused: set[bytes] = set()  # shown to a model, or in need of no answer
         self._succeeded: set[bytes] = set()
         self._shown: set[bytes] = set()
@@ -253,6 +254,14 @@ class EffectHistory:
             self._requested.discard(effect_id)
             self.is_stale = self.has_stopped = True
 
+    def abandon_replays(self, *, only_cancelled: bool) -> None:
+        """Like `note_abandoned`, for the calls that still wait for their recorded outcomes."""
+        for path, task in list(self.execution.undelivered.items()):
+            if not only_cancelled or (task is not None and task.cancelling()):
+                self._abandoned_replays.add(path)
+                self._requested.difference_update(it.id for it in self._within.get(path, ()))
+                self.is_stale = True
+
     def find_undelivered(self) -> list[Scope]:
         """Return the calls whose effect has succeeded, and whose result is still on its way."""
         return [scope for scope, it in self._open_calls.items() if it in self._succeeded]
@@ -404,11 +413,9 @@ class EffectHistory:
         execution = self.execution
         for scope in self.find_undelivered():
             self.note_abandoned(scope)
-        # The step has requested these effects again, but has returned before their replay.
-        for path in list(execution.undelivered):
-            for effect in self._within.get(path, ()):
-                self._requested.discard(effect.id)
-                self.is_stale = True
+        for path in self._abandoned_replays.difference(execution.undelivered):
+            self.note_replay(path)  # The step has received that outcome after all.
+        self.abandon_replays(only_cancelled=False)
         for scope, task in list(self.open_children.items()):
             if task is not None and not scope.is_in_effect:
                 task.cancel()

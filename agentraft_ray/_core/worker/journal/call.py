@@ -532,7 +532,7 @@ class StepCall:
         try:
             record = await self.bridge.on_host(self._replay_record())
         finally:
-            execution.undelivered.discard(self.scope.path)
+            execution.undelivered.pop(self.scope.path, None)
         if record is None:
             return None
         if record.is_generated:

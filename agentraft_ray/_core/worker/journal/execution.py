@@ -105,7 +105,8 @@ class Execution:
         deliveries: A counter that increases whenever a call succeeds or is replayed.
         outcomes: The number of results and errors that step code has received from calls.
         recorded_bytes: The size of the arguments and results that this execution has recorded.
-        undelivered: The paths of the requested calls that cover an effect, until they are replayed.
+        undelivered: The requested calls that cover an effect and are not replayed yet, by path.
+            Each has the task that waits for it, once that has started.
         has_generated: Whether the latest outcome that step code received came from a model.
         reply: That outcome, encoded, if it is a result.
         has_generating_child: Whether the steps of a child run have used a model.
@@ -137,7 +138,7 @@ class Execution:
         self.is_budget_spent = False
         self.budget = StepBudget(self, replay)
         self.deliveries = self.outcomes = self.recorded_bytes = 0
-        self.undelivered: set[bytes] = set()
+        self.undelivered: dict[bytes, asyncio.Task[Any] | None] = {}
         self.has_generated = self.has_generating_child = False
         self.reply: bytes | None = None
         self.pause: Pause | None = None
@@ -264,6 +265,8 @@ class Execution:
         """
         path = scope.path
         entry = self._entries.pop(path)
+        if path in self.undelivered:
+            self.undelivered[path] = asyncio.current_task()
         cancellation = DeferredCancellation(lambda: self.is_closed)
         lapsed_before_s = self._lapsed_s
         with self._order.mark_requested(path):

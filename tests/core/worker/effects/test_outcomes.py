@@ -306,6 +306,33 @@ async def test_retry_cannot_commit_before_it_has_replayed_a_payment(iterations, 
     assert service.calls.count("pay") == 1
 
 
+@pytest.mark.parametrize("awaits_card", [False, True])
+async def test_retry_cannot_replace_a_payment_before_its_replay(awaits_card: bool) -> None:
+    service = Service()
+
+    async def step(ctx: StepContext) -> str:
+        has_quote = asyncio.Event()
+
+        async def pay() -> str:
+            await has_quote.wait()
+            return await service("card")
+
+        card = asyncio.ensure_future(ctx.once("card", pay))
+        await ctx.once("quote", service, "quote")
+        if not ctx.attempt:
+            has_quote.set()
+            await card
+            raise ValueError("The form is incomplete.")
+        card.cancel()
+        if awaits_card:
+            await asyncio.wait([card])
+        return card.result() if card.done() else await ctx.once("wire", service, "wire")
+
+    result = await run_with_answers(coordinator_for(step))
+    assert result.status == ("succeeded" if awaits_card else "waiting")
+    assert service.calls == ["quote", "card"]
+
+
 async def test_fork_asks_about_an_effect_that_raised() -> None:
     service = Service(pay=[KeyError("id")])
 
