@@ -128,6 +128,7 @@ class Accounting:
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
         await self._history.await_stops(self._scope.path)
+        self._history.claims.note_check(self._scope)
         await self._history.refresh_if_stale()
         unaccounted = await self._find_unaccounted()
         is_needed = not all(map(self._history.is_waived, unaccounted)) or any(await self._decide())
@@ -258,6 +259,9 @@ class Accounting:
             else:
                 found[known] = standing
         found = {known: it for known, it in found.items() if not history.has_requested(known.id)}
+        if self._call is not None and history.claims.is_left(self._scope):
+            for known in history.find_requested_beside(self._scope):
+                found[known] = outermost(await self._catalog.effects_of(known))
         # The step has received only the error of a failed child.
         failed = history.find_failed_children()
         for child in failed:

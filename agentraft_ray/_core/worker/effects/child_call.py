@@ -296,6 +296,8 @@ class ChildCall(StepCall):
                 await execution.budget.find_child(self.spec.name)
             if history.claims.is_in_cancelled_job(self.scope) and not self.scope.is_in_effect:
                 raise asyncio.CancelledError  # The step may already have acted in its place.
+            if not history.claims.try_start(self.scope):
+                continue
             status: ChildStatus = await execution.request(StartChild(self.event("began")))
             if not status.is_taken:
                 break

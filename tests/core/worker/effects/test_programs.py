@@ -72,7 +72,7 @@ class Programs:
         )
 
     def impatient(self, invoice):
-        """Return a payment whose caller may cancel it."""
+        """Return a payment whose caller may cancel it, or stop waiting for it."""
         pay = self.payment(invoice)
         if self.random.random() < 0.3:
             pay = self.as_child(invoice, pay)
@@ -87,7 +87,13 @@ class Programs:
                 raise TimeoutError
             return task.result()
 
-        return self.random.choice([wait_for, race])
+        async def shield(ctx):
+            return await asyncio.wait_for(asyncio.shield(pay(ctx)), PATIENCE_S)
+
+        async def gather(ctx):
+            await asyncio.gather(pay(ctx), fail(PATIENCE_S))
+
+        return self.random.choice([wait_for, race, shield, gather])
 
     def as_child(self, invoice, pay, *, fails=False):
         name = f"child{next(self.numbers)}"
@@ -466,3 +472,45 @@ async def test_receipt_in_the_cleanup_after_a_timeout_is_unknown():
     async with wrap(Step("settle", settle), store="memory") as shop:
         result = await shop.run(Task("Settle the invoice"))
     assert (result.status, paid) == ("waiting", ["card"])
+
+
+@pytest.mark.parametrize("turns", [*range(0, 60, 3), None])
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("is_shielded", [False, True])
+async def test_task_behind_a_failed_wait_does_not_pay_beside_the_fallback(
+    is_shielded, is_child, turns
+):
+    """The task pays `turns` turns of the event loop after the wait, or after the fallback."""
+    paid, has_failed, has_fallen_back = [], asyncio.Event(), asyncio.Event()
+
+    async def pay(way):
+        paid.append(way)
+        return way
+
+    async def pay_by_card(ctx):
+        return await ctx.once("card", pay, "card")
+
+    async def pay_late(ctx):
+        await (has_fallen_back if turns is None else has_failed).wait()
+        for _ in range(turns or 0):
+            await asyncio.sleep(0)
+        await (ctx.run(Step("card", pay_by_card)) if is_child else pay_by_card(ctx))
+
+    async def settle(ctx):
+        task = asyncio.ensure_future(pay_late(ctx))
+        with contextlib.suppress(LookupError, TimeoutError):
+            if is_shielded:
+                await asyncio.wait_for(asyncio.shield(task), PATIENCE_S)
+            else:
+                await asyncio.gather(task, fail(0))
+        has_failed.set()
+        for _ in range(15):
+            await asyncio.sleep(0)
+        await ctx.once("wire", pay, "wire")
+        has_fallen_back.set()
+        await asyncio.sleep(4 * PATIENCE_S)
+        return "paid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        result = await shop.run(Task("Settle the invoice"))
+    assert len(paid) == 1, (paid, result.status, result.error)
