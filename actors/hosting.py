@@ -362,7 +362,9 @@ class Request(Job):
         definition: Any,
         cached: CachedRun | None,
     ) -> None:
-        Job.__init__(self, is_batch=message.command.is_batch)
+        command = message.command
+        is_in_wave = command.is_batch and definition.uses_waves(command.step)
+        Job.__init__(self, is_batch=command.is_batch, is_in_wave=is_in_wave)
         self.actor = actor
         self.client_queue = client_queue
         self.message = message

@@ -458,8 +458,8 @@ class WorkerActor(RequestActor):
         self._lent.take_back(request)
         message = request.message
         counter = self._find_counter(request)
-        if counter is not None:
-            counter.ran(message.command.step, done.cost.seconds)
+        if counter is not None and request.running is not None:
+            counter.ran(message.command.step, request.running.billed_s)
         if (
             request.cached is not None
             and isinstance(done, StepReturned)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from agentraft_ray._core.protocol.data.messages import Replay
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.state.hints import text_of_notes
 from agentraft_ray._core.worker.running_step import RunningStep
@@ -31,12 +32,17 @@ __all__ = [
 ]
 
 
+def _replay_of(ctx: StepContext) -> Replay:
+    """Return the history of a running step, without creating its journal."""
+    return ctx.host.replay if isinstance(ctx.host, RunningStep) else journal_of(ctx).replay
+
+
 def correction(ctx: StepContext, draft: str | None = None) -> str | None:
     """Return feedback for the model on the step's latest rejected output, or None.
 
     Later attempts that end in an error or a timeout do not change this feedback.
     """
-    feedback = None if ctx.host is None else journal_of(ctx).feedback
+    feedback = None if ctx.host is None else _replay_of(ctx).feedback
     return None if feedback is None else describe_rejection(feedback[1], draft)
 
 
@@ -61,7 +67,7 @@ async def find_noted_reply(ctx: StepContext, system: str, prompt: str) -> str | 
     """Return the reply to a prompt of `llm` that a reviewer's note is about, or None."""
     if ctx.host is None:
         return None
-    replay = journal_of(ctx).replay
+    replay = _replay_of(ctx)
     if replay.draft is None or not (replay.draft.is_noted and replay.notes):
         return None
     requests = _list_requests(await journal_of(ctx).records_at(replay.draft.calls))
@@ -92,7 +98,7 @@ class RejectedRequest(NamedTuple):
 
 async def rejected_requests(ctx: StepContext, model: str | None) -> list[RejectedRequest]:
     """Return the requests that a step's rejected attempts have sent to a model through `llm`."""
-    if ctx.host is None:
+    if ctx.host is None or not _replay_of(ctx).all_rejected_calls:
         return []
     journal = journal_of(ctx)
     records = await journal.records_at(journal.replay.all_rejected_calls)

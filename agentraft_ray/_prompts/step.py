@@ -10,12 +10,13 @@ import math
 import os
 import sys
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
 
 from agentraft_ray._core.compiler.versions import short_digest
+from agentraft_ray._core.worker.journal.call_specs import specify_call
 from agentraft_ray._core.worker.journal.recording import lasting
 from agentraft_ray._core.worker.running_step import RunningStep
 from agentraft_ray._files.file import File
@@ -67,6 +68,7 @@ from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.signatures import declare_return_type
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._util.waves import next_stage
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputMismatch, OutputRejected
 from agentraft_ray.pipeline import StepContext
@@ -229,8 +231,19 @@ def llm(
         ask = _bind_send(sender.ask, parts, retry)
         if host is not None and host.has_prepaid:
             ask = prepaid_first(ask, host, PromptRequest(sent, parts).digest(sender.config, ctx))
+        await next_stage()
+        call = None
+        if host is not None and host.runs(declared):
+            call = host.open_wave_call(specify_call(ask, (sent, text), {}, name, "model"))
         with _untimed_model_waits(ctx):
-            reply = await ctx.call(ask, sent, text, name=name, kind="model")
+            if call is None:
+                reply = await ctx.call(ask, sent, text, name=name, kind="model")
+            else:
+                if (reply := await call.send()) is not None and not needs_row(reply):
+                    await next_stage()
+                    with suppress(OutputRejected):  # The journal must know a rejected reply.
+                        return read((), reply)
+                reply = await call.hand_over()
         data = read(await load_row() if needs_row(reply) else (), reply)
         return data if output is str else _convert_reply(data, declared, ctx)
 

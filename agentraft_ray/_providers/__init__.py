@@ -136,9 +136,9 @@ async def generate(config: ProviderConfig, system: str, user: Content) -> Comple
         return reply
 
     if config.client is not None:
-        reply = await ask(config.client)
+        reply = await connections.gathering.run(ask(config.client))
     else:
-        reply = await use_client(config, ask)
+        reply = await connections.gathering.run(use_client(config, ask, connections))
     if isinstance(reply, Completion):
         return reply
     if reply.kind is FaultKind.TOO_LONG:
@@ -219,8 +219,8 @@ async def call[T](
         name = f"{config.endpoint} ({tier})" if tier else config.endpoint
         endpoint = connections.endpoint(name, config.limits)
         left_s = max(0.0, left_s - (time.monotonic() - started))
-        return await endpoint.ask(
-            connections.guard, attempt, left_s, config.limit_names, max_tokens
+        return await connections.gathering.run(
+            endpoint.ask(connections.guard, attempt, left_s, config.limit_names, max_tokens)
         )
 
 

@@ -20,6 +20,7 @@ from agentraft_ray._providers.output_limits import RecentLimits
 from agentraft_ray._providers.prompt_cache import RecentStarts, UnmarkedRequests
 from agentraft_ray._util.outages import CREDENTIAL_FAULTS, model_fault
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.waves import Gathering
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = [
@@ -61,6 +62,7 @@ class ProviderConnections:
         self.output_limits = RecentLimits()
         self.files = defaultdict[str, FileLoader](FileLoader)  # by `traits_key`
         self.starts = RecentStarts()
+        self.gathering = Gathering()
         self.unmarked = UnmarkedRequests()
         self._guard = guard
         self._own = LocalGuard()

@@ -6,7 +6,9 @@ import importlib
 import json
 import os
 import re
-from types import ModuleType
+from functools import partial
+from importlib.util import find_spec
+from types import FunctionType, ModuleType
 from typing import Any, ClassVar
 from urllib.parse import parse_qsl
 from urllib.request import getproxies
@@ -19,6 +21,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.hooks.event_streams import ServerSentEvents
+from agentraft_ray._providers.hooks.exchange import current_recorder, get_inherited
 from agentraft_ray._providers.registry import HOSTED_PROVIDERS
 from agentraft_ray._providers.reply_size import ReplyTooLarge, limit_httpx_response
 from agentraft_ray._providers.responses import Wire
@@ -34,7 +37,7 @@ _PLATFORM_HEADER = re.compile("x-stainless-(arch|async|os|package|runtime)", re.
 class SdkClient:
     """The base class of the OpenAI and Anthropic clients."""
 
-    path: str
+    path = ""  # The path of chat requests.
     wire: Wire
     usage_fields: ClassVar[dict[str, Any]] = {}  # They request the usage of a stream.
 
@@ -44,13 +47,15 @@ class SdkClient:
         # The SDKs would append their path to the query.
         base_url, _, query = url.partition("?")
         parameters = dict(parse_qsl(query))
+        key = config.key_for_sdk(os.environ)
+        http_client = _http_client(package, config)
         self._sdk = client_class(
-            api_key=config.key_for_sdk(os.environ),
+            api_key=key,
             base_url=base_url or None,
             default_query=parameters,
             max_retries=0,
             timeout=config.limits.call_timeout_s,
-            http_client=_http_client(package, config),
+            http_client=http_client,
         )
         if provider.url or not config.is_default_server(os.environ):
             # The SDK has read these from the environment, where they are meant for another server.
@@ -61,7 +66,7 @@ class SdkClient:
         self._timeout_class = package.Timeout
         # This is httpx or httpx2, depending on the SDK's version.
         library = type(self._sdk.base_url).__module__.partition(".")[0]
-        self._response_class = importlib.import_module(library).Response
+        self._httpx = importlib.import_module(library)
         is_azure = "api-version" in parameters and self._sdk.api_key
         self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
         # The platform headers are optional, and each header costs CPU in three libraries.
@@ -70,6 +75,14 @@ class SdkClient:
             for name in self._sdk.default_headers
             if _PLATFORM_HEADER.match(name)
         }
+        self._prepared = None
+        # Other credentials can change between requests.
+        has_fixed_key = bool(self._sdk.api_key) and not callable(key)
+        if has_fixed_key and not self._sdk.base_url.userinfo and _may_prepare(config):
+            from agentraft_ray._providers.prepared import PreparedPost  # noqa: PLC0415 - optional
+
+            post = partial(self._post_with_sdk, self.path, {}, {})
+            self._prepared = PreparedPost(package, self._httpx, http_client, post)
 
     async def _post(
         self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
@@ -113,22 +126,42 @@ class SdkClient:
         self, path: str, body: dict[str, Any], config: ProviderConfig, timeout_s: float
     ) -> bytes:
         connect_s = min(timeout_s, config.limits.connect_timeout_s)
-        options = {
-            "timeout": self._timeout_class(timeout_s, connect=connect_s),
-            "headers": self._omitted | self._headers | body.pop("extra_headers", {}),
-        }
+        headers = body.pop("extra_headers", {})
+        is_plain = path == self.path and not headers and not body.get("stream")
+        if self._prepared is not None and is_plain and not self._is_observed():
+            content = await self._prepared.send(body, timeout_s, connect_s)
+            if content is not None:
+                return content
+        timeout = self._timeout_class(timeout_s, connect=connect_s)
+        response = await self._post_with_sdk(path, body, headers, timeout=timeout)
+        return bytes(response.content)
+
+    async def _post_with_sdk(
+        self, path: str, body: dict[str, Any], headers: dict[str, str], **options: Any
+    ) -> Any:
+        options["headers"] = self._omitted | self._headers | headers
         try:
             # The SDK returns its HTTP library's class unconverted. Tracers such as Logfire
             # recognize the call by its path and body.
-            response = await self._sdk.post(
-                path, body=body, cast_to=self._response_class, options=options
+            return await self._sdk.post(
+                path, body=body, cast_to=self._httpx.Response, options=options
             )
         except Exception as error:
             if isinstance(error.__cause__, ReplyTooLarge):  # The SDK calls it a connection error.
                 raise error.__cause__ from None
             raise
-        content: bytes = response.content
-        return content
+
+    def _is_observed(self) -> bool:
+        """Return True if a recorder, tracer or mock must see the request pass through the SDK."""
+        if get_inherited(current_recorder) is not None:
+            return True
+        sdk = type(self._sdk)
+        library = sdk.__module__.partition(".")[0]
+        return not (
+            _is_from(sdk.post, library)
+            and _is_from(sdk.request, library)
+            and _is_from(self._httpx.AsyncClient.send, self._httpx.__name__)
+        )
 
     def sdk(self) -> Any:
         """Return the SDK's client, for the provider's other APIs."""
@@ -136,7 +169,20 @@ class SdkClient:
 
     async def close(self) -> None:
         """Close the SDK's connections."""
+        if self._prepared is not None:
+            await self._prepared.close()
         await self._sdk.close()
+
+
+def _is_from(method: object, library: str) -> bool:
+    # A wrapper copies `__module__`, but has its own globals.
+    return type(method) is FunctionType and method.__globals__["__name__"].startswith(library)
+
+
+def _may_prepare(config: ProviderConfig) -> bool:
+    """Return True if aiohttp can reach the server directly, with its default socket options."""
+    has_proxy = any(scheme != "no" for scheme in getproxies())
+    return not has_proxy and not config.needs_keepalive and find_spec("aiohttp") is not None
 
 
 def _http_client(package: ModuleType, config: ProviderConfig) -> object:

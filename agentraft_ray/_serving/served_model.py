@@ -89,8 +89,10 @@ class ServedModel:
 
     async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
         """Return one result for every input, or a fault."""
-        with current_verdict_scope().waiting():
-            result = await self._send(inputs, timeout_s * _TIME_SHARE)
+        scope = current_verdict_scope()
+        with scope.waiting():
+            sending = self._send(inputs, timeout_s * _TIME_SHARE)
+            result = await scope.connections.gathering.run(sending)
         flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 

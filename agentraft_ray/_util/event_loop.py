@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+import uvloop
+
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
@@ -176,7 +178,7 @@ def run_sync_loop() -> EventLoopThread:
     global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
     with _creation_lock:
         if _run_sync_loop is None:
-            _run_sync_loop = EventLoopThread("agentraft run_sync")
+            _run_sync_loop = EventLoopThread("agentraft run_sync", loop=uvloop.new_event_loop())
         return _run_sync_loop
 
 

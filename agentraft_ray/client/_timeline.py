@@ -54,7 +54,7 @@ from agentraft_ray._core.protocol.data.waits import abbreviate, describe_waits
 from agentraft_ray._core.protocol.state.decisions import describe
 from agentraft_ray._core.protocol.state.nodes import visit_status
 from agentraft_ray._core.protocol.state.waits import DECISION_OF
-from agentraft_ray._core.worker.step_journal import MAX_NAME_CHARS
+from agentraft_ray._core.worker.journal.call_specs import MAX_NAME_CHARS
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.client._run_view import verdict_view

@@ -69,6 +69,7 @@ from agentraft_ray.limits import (
 )
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Task
 from agentraft_ray.pipeline._pipeline import child_pipeline, reads_goal
+from agentraft_ray.pipeline._prompt import Prompt
 from agentraft_ray.pipeline._visit import STATE
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry._metrics import counter_of
@@ -281,6 +282,10 @@ class CompiledPipeline:
     def verifiers(self) -> tuple[Verifier, ...]:
         """The verifier of each declared step, combined with the pipeline's verifier."""
         return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
+
+    def uses_waves(self, step: int) -> bool:
+        """Return True if the rows of a batch pass a step and its verdict in waves."""
+        return isinstance(self.functions[step % self.plan.width].fn, Prompt)
 
     def verifier_of(self, step: int) -> Verifier:
         """Return the verifier of the step at this position in the pipeline."""

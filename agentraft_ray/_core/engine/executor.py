@@ -91,7 +91,8 @@ class _Call(Job):
     __slots__ = ("command", "executor", "run")
 
     def __init__(self, run: LocalRun, command: RunStep | Verify, executor: LocalExecutor) -> None:
-        Job.__init__(self, run.context)
+        is_in_wave = command.is_batch and run.hosted.compiled.uses_waves(command.step)
+        Job.__init__(self, run.context, is_in_wave=is_in_wave)
         self.run = run
         self.command = command
         self.executor = executor
@@ -297,7 +298,7 @@ class LocalExecutor:
             work = run.trace.within(command, work)
         event = await work
         if run.counter is not None:
-            run.counter.ran(step, event.cost.seconds)
+            run.counter.ran(step, running.billed_s)
         return event
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:

@@ -22,6 +22,7 @@ from agentraft_ray._providers.prices import pipeline_prices
 from agentraft_ray._util.blocking import in_thread, is_cancellation_or_exit
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import merge_verdicts
+from agentraft_ray._util.waves import next_stage
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import ErrorBound, Step
@@ -109,6 +110,7 @@ async def verify_output(
         except OutputMismatch as error:
             return validate(type_mismatch_verdict(error))
         spending = verify_input.spending
+        await next_stage()
         result: object
         if only is not None:
             found = await _collect_findings(verifier, only, verify_input)
@@ -128,6 +130,7 @@ async def verify_output(
             pipeline_prices.reset(priced)
             current_limits.reset(limited)
             current_meter.reset(metered)
+    await next_stage()
     verdict = validate(result)
     verdict = verdict if verdict.cost is not FREE else with_spent_cost(verdict, spending)
     verdict = attribute_verdict(verdict, verifier)

@@ -541,6 +541,8 @@ class Scheduler[R: ActiveRun]:
                 self.host.on_load(run, "slow")
             elif run.batch and type(event) is StepCalled and _shows_effect(event):
                 self.host.on_effect(run)
+            if isinstance(event, StepReturned | StepRaised) and event.called is not None:
+                self._events.append((run, msgspec.structs.replace(event.called, call=event.call)))
             if type(event) is StepReturned:
                 known.has_returned = True
             elif type(event) is VerdictReturned:

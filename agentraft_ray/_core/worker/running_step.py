@@ -27,10 +27,13 @@ from agentraft_ray._core.log.sanitize import (
     traceback_of,
 )
 from agentraft_ray._core.protocol.data.messages import (
+    LAST_SEQUENCE,
+    CallEvent,
     PrepaidReply,
     Replay,
     ReportCost,
     StepAsked,
+    StepCalled,
     StepRaised,
     StepReturned,
 )
@@ -38,6 +41,7 @@ from agentraft_ray._core.protocol.data.values import Payload, Prediction
 from agentraft_ray._core.protocol.state.journal import WHOLE_STEP
 from agentraft_ray._core.worker.journal.asking import STOPPED_BY_REVIEWER
 from agentraft_ray._core.worker.journal.bridges import AttemptOver, HostLoop
+from agentraft_ray._core.worker.journal.call import CallSpec
 from agentraft_ray._core.worker.journal.execution import Execution
 from agentraft_ray._core.worker.journal.experiments import create_interceptor
 from agentraft_ray._core.worker.journal.failures import (
@@ -55,6 +59,7 @@ from agentraft_ray._core.worker.output_keys import key_of
 from agentraft_ray._core.worker.rejections import is_incomplete, rejection_in
 from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._core.worker.step_threads import StepThreads
+from agentraft_ray._core.worker.wave_call import WaveCall
 from agentraft_ray._folders.bases import current_keeper
 from agentraft_ray._providers.hooks.exchange import (
     CallPermit,
@@ -73,6 +78,7 @@ from agentraft_ray._util.outages import KnownOutage, outage_of
 from agentraft_ray._util.running_step import running_step
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._util.tracebacks import at_work
+from agentraft_ray._util.waves import in_wave
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
@@ -132,7 +138,6 @@ class RunningStep:
         "_meter",
         "_outputs",
         "_prediction",
-        "_replay",
         "_replies",
         "_reported",
         "_runner",
@@ -141,12 +146,14 @@ class RunningStep:
         "_task_error",
         "_thread",
         "_timer",
+        "_wave_call",
         "call",
         "has_finished",
         "has_reported",
         "is_async",
         "is_budgeted",
         "is_evicted",
+        "replay",
         "timeout_s",
     )
 
@@ -174,7 +181,7 @@ class RunningStep:
         self._ctx = ctx
         self._host = host
         self._compiled = compiled
-        self._replay = replay
+        self.replay = replay
         # The replies of prompts that the step has called: each value, its type and its encoding.
         self._replies: tuple[tuple[Any, OutputType, bytes], ...] = ()
         self._prediction: Prediction | None = None
@@ -195,6 +202,7 @@ class RunningStep:
         self._is_closed = self.has_finished = self.has_reported = self.is_evicted = False
         self.is_budgeted = bool(replay.budget or replay.batch_budget)
         self._interceptor: Interceptor | None = None
+        self._wave_call: WaveCall | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
         """Return this object, so that a deep copy of a step's context keeps the same host."""
@@ -214,10 +222,10 @@ class RunningStep:
         self._loop = asyncio.get_running_loop()
         ctx.host = self
         labelled = running_step.set(ctx)
-        self._interceptor = create_interceptor(ctx.run_id, self._replay.experiment)
+        self._interceptor = create_interceptor(ctx.run_id, self.replay.experiment)
         is_trial = self._interceptor is not None
         evaluated = in_evaluation.set(is_trial) if is_trial or self._runner.is_worker else None
-        limits = self._compiled.limit_scope(self._runner.permits, is_batch=self._replay.is_batch)
+        limits = self._compiled.limit_scope(self._runner.permits, is_batch=self.replay.is_batch)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         metered = current_meter.set(self)
         kept = current_keeper.set(self._keeper)
@@ -228,10 +236,10 @@ class RunningStep:
                 and (substitute := self._interceptor.output(ctx)) is not None
             ):
                 return await self._substitute_event(self._interceptor, substitute)
-            if self._replay.is_stopped:
+            if self.replay.is_stopped:
                 raise NonRetryableError(STOPPED_BY_REVIEWER)  # noqa: TRY301 - it ends like any error
             await self._check_requirements()
-            if self._replay.budget is not None and ctx.task.parent:
+            if self.replay.budget is not None and ctx.task.parent:
                 await self.journal.execution.budget.check()
             if self.is_async:
                 self._began = time.perf_counter()
@@ -245,16 +253,7 @@ class RunningStep:
             if self.is_async or inspect.isawaitable(output):
                 self._coroutine = output
                 output = await output
-            self._note_duration()
-            await self._wait_if_interrupted()
-            if self._meter is not None:
-                await self._settle(self._meter)
-            if (
-                self._replay.effects
-                or ctx.keys_of
-                or (self._journal and self._journal.has_calls_to_settle)
-            ):
-                await self.journal.finish(output)
+            await self._finish_calls(output)
             event = await self._outcome(output)
         except BaseException as error:
             if is_cancellation_or_exit(error):
@@ -274,13 +273,45 @@ class RunningStep:
         if self._journal is not None:
             await self._journal.execution.flush()
             self._release_journal()
-        return event
+        return self._attach_wave_event(event)
+
+    async def _finish_calls(self, output: object) -> None:
+        """Settle the calls of a step whose function has returned."""
+        self._note_duration()
+        await self._wait_if_interrupted()
+        if self._journal is not None and (called := self._take_wave_event()):
+            await self._journal.execution.request(called)  # This also ends the call's quote.
+        if self._meter is not None:
+            await self._settle(self._meter)
+        has_calls = self._journal is not None and self._journal.has_calls_to_settle
+        if self.replay.effects or self._ctx.keys_of or has_calls:
+            await self.journal.finish(output)
+
+    def _attach_wave_event(self, event: StepReturned | StepRaised) -> StepReturned | StepRaised:
+        if (called := self._take_wave_event()) is None:
+            return event
+        last = StepCalled(self.call, 0, (called,), event.cost, LAST_SEQUENCE)
+        return msgspec.structs.replace(event, cost=FREE, called=last)
+
+    def open_wave_call(self, spec: CallSpec) -> WaveCall | None:
+        """Return the step's only call, or None if the step must make it through its journal."""
+        replay = self.replay
+        has_history = replay.entries or replay.effects
+        if not in_wave.get() or has_history or self._interceptor or self.is_evicted:
+            return None
+        self._wave_call = WaveCall(self._ctx, spec, self._create_root(), self._compiled.limits)
+        return self._wave_call
+
+    def _take_wave_event(self) -> CallEvent | None:
+        call = self._wave_call
+        self._wave_call = None
+        return call and call.event
 
     async def _check_requirements(self) -> None:
         """Raise NonRetryableError if any step of the run is sure to fail, before this one pays."""
         if self._task_error is not None:
             raise self._task_error
-        ctx, replay = self._ctx, self._replay
+        ctx, replay = self._ctx, self.replay
         has_started = bool(ctx.attempt or replay.entries or replay.effects or ctx.outputs)
         self._compiled.check_parameters(ctx.task, has_started=has_started)
         if self._compiled.command_requirements.may_exist:
@@ -329,7 +360,7 @@ class RunningStep:
             self._report_load(notice)
 
     def _report_load(self, notice: LoadNotice) -> None:
-        if self._replay.is_batch:
+        if self.replay.is_batch:
             asyncio.run_coroutine_threadsafe(self._host.recorder().report_load(notice), self._loop)
 
     def _note_duration(self) -> None:
@@ -411,12 +442,15 @@ class RunningStep:
                 self._journal = self._create_journal()
             return self._journal
 
+    def _create_root(self) -> Scope:
+        # The samples of a vote share the step's journal.
+        return Scope() if self.replay.may_act else Scope().child(b"sample %d" % self._ctx.sample)
+
     def _create_journal(self) -> StepJournal:
         compiled = self._compiled
-        replay = self._replay
-        root = Scope()
-        if not replay.may_act:  # the samples of a vote share the step's journal
-            root = root.child(b"sample %d" % self._ctx.sample)
+        replay = self.replay
+        root = self._create_root()
+        if not replay.may_act:
             replay = msgspec.structs.replace(
                 replay,
                 entries=tuple(
@@ -447,7 +481,7 @@ class RunningStep:
                 "ctx.rejection needs the rejected outputs, which are not stored by default. Pass "
                 "keep_rejected=True to wrap(), or use ctx.hint."
             )
-        if (last := self._replay.rejection) is None:
+        if (last := self.replay.rejection) is None:
             return None
         data = self._outputs.stored_output(Payload(last.output, 0, None), last.position)
         output = PastType(self._function.output_type).decode(data)
@@ -463,7 +497,7 @@ class RunningStep:
 
         Other code may have added data to the reply that its model must not see.
         """
-        draft = self._replay.draft
+        draft = self.replay.draft
         fn = self._function.fn
         returns_reply = getattr(fn, "returns_reply", False) and not hasattr(fn, "__wrapped__")
         if draft is None or draft.output is None or not returns_reply:
@@ -505,7 +539,7 @@ class RunningStep:
 
         A sample of a vote cannot be suspended. It has no effects, so its loss is harmless.
         """
-        self.is_evicted = self._replay.may_act
+        self.is_evicted = self.replay.may_act
 
     @contextmanager
     def clock_stopped(self) -> Iterator[None]:
@@ -585,6 +619,11 @@ class RunningStep:
         self._billed = total
         return part
 
+    @property
+    def billed_s(self) -> float:
+        """The duration of the attempt until the latest `bill`."""
+        return self._billed.seconds
+
     def error_event(self, error: BaseException) -> StepRaised:
         """Return the event for an attempt that raised `error`."""
         try:
@@ -662,14 +701,14 @@ class RunningStep:
 
     def take_prepaid(self) -> PrepaidReply | None:
         """Return the reply that the run's batch has bought for this execution, at most once."""
-        if (reply := self._replay.prepaid) is not None:
-            self._replay = msgspec.structs.replace(self._replay, prepaid=None)
+        if (reply := self.replay.prepaid) is not None:
+            self.replay = msgspec.structs.replace(self.replay, prepaid=None)
         return reply
 
     @property
     def has_prepaid(self) -> bool:
         """True if the step has an unused prepaid reply."""
-        return self._replay.prepaid is not None
+        return self.replay.prepaid is not None
 
     def note_prediction(self, prediction: Prediction) -> None:
         """Note whether the output that the step is about to return may be used."""

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from agentraft_ray._core.worker.loop_watchdog import WatchedLoop
 from agentraft_ray._core.worker.priority import enqueue
+from agentraft_ray._util.waves import in_wave
 
 MAX_LOOP_HOLD_S = 0.05
 """The longest time in seconds that a task may hold the event loop before yielding.
@@ -30,11 +31,19 @@ class Job:
     """A unit of work that receives one result, when it finishes, times out or is cancelled.
 
     It starts in a copy of `context`, so that context variables do not leak between jobs.
+    A job that `is_in_wave` has its own task from the start; see `agentraft_ray._util.waves`.
     """
 
-    __slots__ = ("context", "is_batch", "is_settled", "running", "timer", "worker")
+    __slots__ = ("context", "is_batch", "is_in_wave", "is_settled", "running", "timer", "worker")
 
-    def __init__(self, context: contextvars.Context = _EMPTY, *, is_batch: bool = False) -> None:
+    def __init__(
+        self,
+        context: contextvars.Context = _EMPTY,
+        *,
+        is_batch: bool = False,
+        is_in_wave: bool = False,
+    ) -> None:
+        self.is_in_wave = is_in_wave
         self.context = context
         self.is_batch = is_batch
         self.is_settled = False
@@ -122,25 +131,33 @@ class TaskPool:
         enqueue(self._queue, job, _is_batch)
 
     def go(self) -> None:
-        """Start a task for the queued jobs, if one is needed and a slot is free."""
-        if (
-            self._queue
-            and self._next is None
-            and (self._slots is None or len(self._workers) - self._elsewhere < self._slots)
-        ):
-            worker = self._next = _Worker(self._queue[0].context)
-            self._workers.add(worker)
-            loop = asyncio.get_running_loop()
-            worker.is_watched = True
-            loop.create_task(self._work(worker), context=worker.context.copy()).add_done_callback(
-                _retrieve_exception
-            )
-            loop.call_soon(self._waits, worker)
-            if not self._is_watching:
-                self._is_watching = True
-                self._watch.watch()
-        elif self._queue and self._next is None:
-            self.on_full()
+        """Start tasks for the queued jobs, if they are needed and slots are free."""
+        queue = self._queue
+        while queue and self._next is None:
+            if self._slots is not None and len(self._workers) - self._elsewhere >= self._slots:
+                self.on_full()
+                return
+            if queue[0].is_in_wave:
+                self._start_worker(deque([queue.popleft()]))
+            else:
+                self._next = self._start_worker(queue)
+
+    def _start_worker(self, queue: deque[Job]) -> _Worker:
+        worker = _Worker(queue[0].context)
+        self._workers.add(worker)
+        loop = asyncio.get_running_loop()
+        worker.is_watched = True
+        context = worker.context.copy()
+        if queue[0].is_in_wave:
+            context.run(in_wave.set, True)
+        loop.create_task(self._work(worker, queue), context=context).add_done_callback(
+            _retrieve_exception
+        )
+        loop.call_soon(self._waits, worker)
+        if not self._is_watching:
+            self._is_watching = True
+            self._watch.watch()
+        return worker
 
     def leave_slot(self) -> None:
         """Release the slot of a job that is waiting for another run."""
@@ -184,8 +201,8 @@ class TaskPool:
             self._next = None
         self.go()
 
-    async def _work(self, worker: _Worker) -> None:
-        queue = self._queue
+    async def _work(self, worker: _Worker, queue: deque[Job]) -> None:
+        is_shared = queue is self._queue
         host = self._host
         context = worker.context
         task = worker.task = asyncio.current_task()
@@ -194,6 +211,8 @@ class TaskPool:
         try:
             while queue:
                 job = queue[0]
+                if is_shared and job.is_in_wave:
+                    return
                 if job.context is not context and job.context != context:
                     return
                 del queue[0]
@@ -213,7 +232,9 @@ class TaskPool:
                     answer = None if job.is_settled else host.convert_error(job, error)
                 job.worker = worker.job = None
                 self.done += 1
-                is_clean = not task.cancelling() and contextvars.copy_context() == context
+                is_clean = (
+                    is_shared and not task.cancelling() and contextvars.copy_context() == context
+                )
                 # This task will also run any jobs that the result adds to the queue.
                 if is_clean and self._next is None:
                     self._next = worker

@@ -43,7 +43,7 @@ from agentraft_ray.errors import AgentRaftError
 _BODY_HEADERS = ("content-", "transfer-", "x-amz-crc", "x-amz-checksum")
 
 
-class HttpCall(ABC):
+class PlainCall(ABC):
     """One request of a particular HTTP library. The methods suspend only if it `is_async`.
 
     Attributes:
@@ -66,6 +66,18 @@ class HttpCall(ABC):
         content = content.encode(errors="replace") if isinstance(content, str) else content
         self.content = bytes(content) if isinstance(content, bytes | bytearray) else b""
 
+    @abstractmethod
+    async def send(self) -> tuple[int, Mapping[str, str]]:
+        """Send the request, set `response`, and return its status and headers."""
+
+    @abstractmethod
+    async def read(self) -> bytes:
+        """Return the decompressed body of `response`, which the caller can still read."""
+
+
+class HttpCall(PlainCall):
+    """A request that a hook has caught, which may be streamed, changed or answered from a record."""
+
     def model_request(self) -> ModelRequest | None:
         """Return the description of the request, or None unless it is a paid call of a model."""
         if not _may_be_observed(self.method, self.url):
@@ -81,14 +93,6 @@ class HttpCall(ABC):
         """Change the path and body that `send` sends. The caller's request stays as it is."""
 
     @abstractmethod
-    async def send(self) -> tuple[int, Mapping[str, str]]:
-        """Send the request, set `response`, and return its status and headers."""
-
-    @abstractmethod
-    async def read(self) -> bytes:
-        """Return the decompressed body of `response`, which the caller can still read."""
-
-    @abstractmethod
     def tap(self, tap: StreamTap) -> None:
         """Report the decompressed chunks of `response` as the caller reads them."""
 
@@ -102,7 +106,7 @@ class HttpCall(ABC):
 
 
 class _Sending(NamedTuple):
-    library: type[HttpCall]
+    library: type[PlainCall]
     is_for_model: bool
 
 
@@ -173,6 +177,21 @@ async def intercept(call: HttpCall) -> Any:
     )
 
 
+async def send_own(call: PlainCall, body: Json) -> None:
+    """Make a call of AgentRaft's own clients as `intercept` would, without decoding its body.
+
+    The caller must have no recorder, and the response must not be a stream.
+    """
+    meter = None if _is_covered() else get_inherited(current_meter)
+    request = meter and model_request(call.url, call.headers, body, is_async=True)
+    if meter is None or request is None:
+        await _send(call, is_for_model=_is_covered())
+        return
+    with _raising(request):
+        meter.raise_hidden()
+        await _exchange(call, Exchange(request, call.timeout_s))
+
+
 def _note_if_unmetered(call: HttpCall) -> None:
     """Tell the meter about a call of a model through an unknown API, which is not free."""
     is_transport = _sending.get() is not None  # The outer library notes the call.
@@ -185,7 +204,7 @@ def _note_if_unmetered(call: HttpCall) -> None:
             meter.note_unmetered(body)
 
 
-async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str, str]]:
+async def _send(call: PlainCall, *, is_for_model: bool) -> tuple[int, Mapping[str, str]]:
     """Send a request, and count it against the rate limits of the enclosing call."""
     outer = _sending.get()
     counter = request_counter.get()
@@ -198,7 +217,7 @@ async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str
         return await call.send()
 
 
-async def _exchange(call: HttpCall, exchange: Exchange) -> None:
+async def _exchange(call: PlainCall, exchange: Exchange) -> None:
     """Make a live call. Unless it is recorded, a stream stays open until its caller has read it."""
     request = exchange.request
     with await exchange.acquire_permit():
@@ -217,7 +236,7 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
                 remember_keys(call.headers)
                 if exchange.is_recorded:
                     raise ErrorResponse(request, status, headers, await call.read())  # noqa: TRY301
-            elif request.is_streamed:
+            elif request.is_streamed and isinstance(call, HttpCall):
                 call.tap(StreamTap(exchange, lambda: _raising(request)))
                 if exchange.is_recorded:
                     await call.read()

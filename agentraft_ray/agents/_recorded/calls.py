@@ -8,10 +8,11 @@ from typing import Any, NoReturn
 
 from agentraft_ray._core.worker.journal.bridges import Bridge
 from agentraft_ray._core.worker.journal.call import CallSpec
+from agentraft_ray._core.worker.journal.call_specs import MAX_NAME_CHARS
 from agentraft_ray._core.worker.journal.failures import explicit_causes
 from agentraft_ray._core.worker.journal.hosts import Pause
 from agentraft_ray._core.worker.journal.scopes import Scope
-from agentraft_ray._core.worker.step_journal import MAX_NAME_CHARS, StepJournal
+from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray.errors import CallFailed, NonRetryableError, PayloadTooLarge

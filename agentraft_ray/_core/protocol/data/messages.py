@@ -51,6 +51,7 @@ from agentraft_ray.taxonomy import (
 from agentraft_ray.trace import TraceKind
 
 __all__ = [
+    "LAST_SEQUENCE",
     "AcquirePermit",
     "Amend",
     "Announce",
@@ -137,7 +138,8 @@ class StepReturned(_Event, frozen=True):
     """The event for a step function that returned. `data` is its encoded output.
 
     See `SampleRecorded` for `key`, `has_fields` and `prediction`. The key is b"" if the step does
-    not vote, or if an evaluation has substituted the output.
+    not vote, or if an evaluation has substituted the output. `called` is a last message of the
+    step, which the host feeds first and does not acknowledge.
     """
 
     call: Call
@@ -146,6 +148,7 @@ class StepReturned(_Event, frozen=True):
     key: bytes | None = b""
     has_fields: bool = False
     prediction: Prediction | None = None
+    called: StepCalled | None = None
 
 
 class StepRaised(_Event, frozen=True):
@@ -161,6 +164,7 @@ class StepRaised(_Event, frozen=True):
         prediction: The decision of a model that has abstained without an output.
         culprit: The class of the exception, or the `Wait.culprit` of a child run that has failed.
         is_model_limit: Whether the failure is `final` only for the model that was called.
+        called: See `StepReturned`.
     """
 
     call: Call
@@ -176,6 +180,7 @@ class StepRaised(_Event, frozen=True):
     prediction: Prediction | None = None
     culprit: str = ""
     is_model_limit: bool = False
+    called: StepCalled | None = None
 
 
 class Quote(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -368,6 +373,10 @@ JournalRequest = (
     | ReadTrace
     | ReadEffects
 )
+
+
+LAST_SEQUENCE = 2**31
+"""The `StepCalled.sequence` of a message that travels with the step's outcome."""
 
 
 class StepCalled(_Event, frozen=True):
