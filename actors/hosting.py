@@ -363,8 +363,7 @@ class Request(Job):
         cached: CachedRun | None,
     ) -> None:
         command = message.command
-        is_in_wave = command.is_batch and definition.uses_waves(command.step)
-        Job.__init__(self, is_batch=command.is_batch, is_in_wave=is_in_wave)
+        Job.__init__(self, is_batch=command.is_batch, is_in_wave=definition.uses_waves(command))
         self.actor = actor
         self.client_queue = client_queue
         self.message = message

@@ -1,18 +1,17 @@
 """Waves, in which the rows of a batch pass each stage of their work together.
 
 Code that has just run for another row takes less CPU, and rows that end together share their writes
-to the store. A wave only changes when a row's task runs, so the row's work follows the same rules.
+to the store. These functions only change when a row's task runs, never what it does.
 """
 
 import asyncio
-import os
 import types
 from collections.abc import Awaitable, Generator
 from contextvars import Context, ContextVar
 
-WAVE_ROWS = int(os.environ.get("WR", 32))
-# A reply waits for others for at most this share of its own latency.
-_MAX_WAIT_SHARE = float(os.environ.get("WS", 0.1))
+WAVE_ROWS = 32
+# A reply waits for other replies for at most this share of its own latency, and this many seconds.
+_MAX_WAIT_SHARE = 0.1
 _MAX_WAIT_S = 0.25
 
 in_wave: ContextVar[bool] = ContextVar("agentraft_in_wave", default=False)
@@ -27,15 +26,16 @@ def next_stage() -> Generator[None]:
 
 
 class Gathering:
-    """The rows whose requests to one server are in flight, or that wait for a wave to form."""
+    """The rows of one event loop whose model has yet to reply, or that wait to form a wave."""
 
     def __init__(self) -> None:
         self._in_flight = 0
         self._waiting: list[asyncio.Future[None]] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._due = 0.0
+        self._due = 0.0  # This time is on the event loop's clock.
 
     async def run[T](self, request: Awaitable[T]) -> T:
+        """Return a request's result when a wave is full or overdue, or no other row can join it."""
         if not in_wave.get():
             return await request
         loop = asyncio.get_running_loop()
@@ -45,25 +45,29 @@ class Gathering:
             reply = await request
         finally:
             self._in_flight -= 1
-            if not self._in_flight or len(self._waiting) + 1 >= WAVE_ROWS:
+            is_complete = not self._in_flight or len(self._waiting) + 1 >= WAVE_ROWS
+            if is_complete:
                 self._release()
-        if self._in_flight:
+        if not is_complete:
             now = loop.time()
-            due = now + min(_MAX_WAIT_S, _MAX_WAIT_SHARE * (now - began))
-            if self._timer is None or due < self._due:
-                if self._timer is not None:
-                    self._timer.cancel()
-                self._due = due
-                self._timer = loop.call_at(due, self._release, context=Context())
+            self._release_by(loop, now + min(_MAX_WAIT_S, _MAX_WAIT_SHARE * (now - began)))
             self._waiting.append(turn := loop.create_future())
             await turn
         return reply
+
+    def _release_by(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
+        if self._timer is not None:
+            if self._due <= due:
+                return
+            self._timer.cancel()
+        self._due = due
+        self._timer = loop.call_at(due, self._release, context=Context())
 
     def _release(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        waiting, self._waiting = self._waiting, []
-        for turn in waiting:
-            if not turn.done():
+        for turn in self._waiting:
+            if not turn.cancelled():
                 turn.set_result(None)
+        self._waiting.clear()

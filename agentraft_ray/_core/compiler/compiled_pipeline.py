@@ -34,7 +34,13 @@ from agentraft_ray._core.compiler.versions import (
 from agentraft_ray._core.log.commands import budget_spec
 from agentraft_ray._core.log.outputs import output_types
 from agentraft_ray._core.log.sanitize import checked_verdict, type_mismatch_verdict
-from agentraft_ray._core.protocol.data.messages import AcquirePermit, PermitDenied, PermitGranted
+from agentraft_ray._core.protocol.data.messages import (
+    AcquirePermit,
+    PermitDenied,
+    PermitGranted,
+    RunStep,
+    Verify,
+)
 from agentraft_ray._core.protocol.data.plan import (
     Plan,
     PlanSpec,
@@ -283,9 +289,17 @@ class CompiledPipeline:
         """The verifier of each declared step, combined with the pipeline's verifier."""
         return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
 
-    def uses_waves(self, step: int) -> bool:
-        """Return True if the rows of a batch pass a step and its verdict in waves."""
-        return isinstance(self.functions[step % self.plan.width].fn, Prompt)
+    def uses_waves(self, command: RunStep | Verify) -> bool:
+        """Return True for a batch's `llm` step and its verdict, and for the verdict of a model."""
+        is_prompt, is_judged = self._model_uses[command.step % self.plan.width]
+        return command.is_batch and (is_prompt or (is_judged and type(command) is Verify))
+
+    @cached_property
+    def _model_uses(self) -> tuple[tuple[bool, bool], ...]:
+        return tuple(
+            (isinstance(step.fn, Prompt), verifier.uses_model(step.criticality))
+            for step, verifier in zip(self.pipeline.block, self.verifiers, strict=True)
+        )
 
     def verifier_of(self, step: int) -> Verifier:
         """Return the verifier of the step at this position in the pipeline."""

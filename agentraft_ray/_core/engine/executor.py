@@ -91,8 +91,7 @@ class _Call(Job):
     __slots__ = ("command", "executor", "run")
 
     def __init__(self, run: LocalRun, command: RunStep | Verify, executor: LocalExecutor) -> None:
-        is_in_wave = command.is_batch and run.hosted.compiled.uses_waves(command.step)
-        Job.__init__(self, run.context, is_in_wave=is_in_wave)
+        Job.__init__(self, run.context, is_in_wave=run.hosted.compiled.uses_waves(command))
         self.run = run
         self.command = command
         self.executor = executor

@@ -211,9 +211,8 @@ class TaskPool:
         try:
             while queue:
                 job = queue[0]
-                if is_shared and job.is_in_wave:
-                    return
-                if job.context is not context and job.context != context:
+                has_other_context = job.context is not context and job.context != context
+                if has_other_context or (is_shared and job.is_in_wave):
                     return
                 del queue[0]
                 if job.is_settled:

@@ -76,7 +76,7 @@ class PlainCall(ABC):
 
 
 class HttpCall(PlainCall):
-    """A request that a hook has caught, which may be streamed, changed or answered from a record."""
+    """A request that a hook has caught. It may be streamed, changed or replayed."""
 
     def model_request(self) -> ModelRequest | None:
         """Return the description of the request, or None unless it is a paid call of a model."""

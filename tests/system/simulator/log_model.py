@@ -166,6 +166,7 @@ class LogModel:
         self.admitted_at = 0.0
         self.finished: RunFinished | None = None
         self.rewinds = 0
+        self.replies: set[bytes] = set()  # The digests of the calls' outcomes.
         # Owners that may not know yet that a failover has lost records.
         self.doubtful: set[OwnerToken] = set()
         self.executions_forgiven = 0  # executions whose records were lost in a failover
@@ -454,6 +455,8 @@ class LogModel:
                 if record.stage == "began"
                 else self.open_effects - {record.id}
             )
+        if record.output is not None:
+            self.replies.add(record.output.digest)
         if record.question is not None:
             self.questions.setdefault(record.step, set()).add(record.id)
         self.journal(record.step).take(record, self.count)

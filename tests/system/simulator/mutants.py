@@ -100,6 +100,21 @@ def acts_before_the_append(take_appends: Any) -> Any:
     return take_and_act
 
 
+def changes_wave_calls(change: Any) -> Make:
+    """Return a patch of `Scheduler.feed`, which feeds the events that `change` returns."""
+
+    def make(feed: Any) -> Any:
+        def changed(self: Scheduler[Any], run: Any, event: Any, step: int) -> None:
+            called = getattr(event, "called", None)
+            plain = called and msgspec.structs.replace(event, called=None)
+            for each in change(plain, called) if called else [event]:
+                feed(self, run, each, step)
+
+        return changed
+
+    return make
+
+
 def counts_outages_as_votes(wait: Any) -> Any:
     return lambda run, attempt, *rest: (dispatch._record_sample if attempt.spec.votes else wait)(
         run, attempt, *rest
@@ -788,6 +803,18 @@ BUGS: dict[str, Bug] = {
         (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), ignores_the_sequence)
     ),
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
+    "wave_call_follows_its_outcome": planted(
+        (Scheduler, "feed", changes_wave_calls(lambda outcome, called: [outcome, called]))
+    ),
+    "wave_call_is_free": planted(
+        (
+            Scheduler,
+            "feed",
+            changes_wave_calls(
+                lambda outcome, called: [msgspec.structs.replace(called, cost=FREE), outcome]
+            ),
+        )
+    ),
     "late_result_dropped": planted((calls, "called_late", always(None))),
     "human_asked_about_a_running_effect": planted((calls, "effect_status", hides_running_effects)),
     "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("poll"))),

@@ -4,20 +4,26 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from agentraft_ray._core.protocol.data.messages import (
+    LAST_SEQUENCE,
     AcquirePermit,
     AnyEvent,
     Call,
+    CallEvent,
     PermitDenied,
     PermitGranted,
     RunStep,
     StepAsked,
+    StepCalled,
     StepRaised,
     StepReturned,
     VerdictReturned,
     Verify,
     WorkerLost,
 )
+from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -27,6 +33,7 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
     APPROVAL_NOT_NEEDED,
+    FREE,
     Cost,
     FailureCause,
     FaultKind,
@@ -42,7 +49,7 @@ from tests.system.simulator.scenario import (
     key_of,
     output_needs_approval,
 )
-from tests.system.simulator.tally import Execution, Grant, Judgement
+from tests.system.simulator.tally import Execution, Grant, Judgement, Violation
 
 if TYPE_CHECKING:
     from tests.system.simulator.nodes import Node
@@ -64,6 +71,7 @@ class Services:
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> end of its outage
         self._verdicts = 0
         self._grants = 0
+        self._bought: set[tuple[str, bytes]] = set()  # The outputs that waves have returned.
         self._disowned: list[tuple[str, Call]] = []
         # Lost verdicts, which arrive when their step runs again.
         self._overdue: dict[tuple[str, int], Callable[[], None]] = {}
@@ -176,7 +184,30 @@ class Services:
         elif self.world.chance("step_raises"):
             self.post(node, run, self.raised(command.call, cost), command.step)
         else:
-            self.post(node, run, self.returned(command.call, new, cost), command.step)
+            returned = self.returned(command.call, new, cost)
+            if self._has_waves:
+                returned = self._with_wave_call(returned, new)
+            self.post(node, run, returned, command.step)
+
+    @property
+    def _has_waves(self) -> bool:
+        return self.world.seed % 4 == 1
+
+    def _with_wave_call(self, event: StepReturned, new: Execution) -> StepReturned:
+        """Return the outcome as a wave sends it: with the model's call, which carries the cost."""
+        self.world.seen["wave"] += 1
+        name = f"model {event.call.token.epoch}.{event.call.number}"
+        path = Scope().child(name.encode()).path
+        call = CallEvent(b"", "call", "ended", name, data=event.data, path=path, is_delivered=True)
+        called = StepCalled(event.call, 0, (call,), event.cost, LAST_SEQUENCE)
+        self._bought.add((new.run, digest(event.data)))
+        return replace(event, cost=FREE, called=called)
+
+    def _check_reply_is_stored(self, run: str, output: bytes) -> None:
+        """Check that no crash during a verdict can make a row buy its reply again."""
+        log = self.world.checkers.logs[run]
+        if (run, output) in self._bought and not log.rewinds and output not in log.replies:
+            raise Violation("a reply is stored before its verdict", run)
 
     def returned(self, call: Call, new: Execution, cost: Cost) -> StepReturned:
         """Return the event for a step that returns an output."""
@@ -292,6 +323,7 @@ class Services:
         """Verify an output, tagging the verdict with an id that its certificate must carry."""
         world = self.world
         self._asked[run, command.call] = []
+        self._check_reply_is_stored(run, digest(data))
         judgement = self._judgement(
             node, command, run, command.step, command.attempt, inputs, data, previous
         )

@@ -64,6 +64,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "run succeeded",
         "run failed",
         "run cancelled",
+        "wave",
         "command pick",
         "command edit",
         "child succeeded",
