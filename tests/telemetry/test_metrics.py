@@ -86,6 +86,14 @@ async def test_counters_match_run_outcomes(meter: Meter) -> None:
     assert found["agentraft_run_seconds_count", "outcome=succeeded", "pipeline=p"] == 3
 
 
+async def test_step_duration_includes_its_recorded_calls(meter: Meter) -> None:
+    async def slow(ctx: StepContext) -> str:
+        return await ctx.call(asyncio.sleep, 0.2, "done", name="sleep")
+
+    await wrap(Pipeline([slow], "p"), store="memory").run(Task("goal"))
+    assert series(meter)["agentraft_step_seconds_sum", "pipeline=p", "step=slow"] > 0.19
+
+
 async def test_cost_of_a_cancelled_attempt_is_counted(meter: Meter) -> None:
     async def agent(ctx: StepContext) -> str:
         ctx.cost += Cost(200, 0.5)

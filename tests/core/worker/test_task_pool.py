@@ -37,11 +37,13 @@ class Waiting:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-def test_pending_jobs_are_dropped_silently_when_loop_closes() -> None:
+@pytest.mark.parametrize("is_in_wave", [False, True])
+def test_pending_jobs_are_dropped_silently_when_loop_closes(is_in_wave: bool) -> None:
     async def begin() -> TaskPool:
         pool = TaskPool(Waiting(), slots=1)
+        definition = SimpleNamespace(uses_waves=lambda _: is_in_wave)
         for _ in range(2):
-            pool.add(Request(None, None, FakeMessage(), None, None))  # type: ignore[arg-type]
+            pool.add(Request(None, None, FakeMessage(), definition, None))  # type: ignore[arg-type]
         pool.go()
         await asyncio.sleep(0.01)
         assert (pool.busy, pool.queued) == (1, 1)

@@ -6,6 +6,7 @@ from typing import Literal
 import pytest
 
 from agentraft_ray import Step, Task, llm, wrap
+from agentraft_ray._core.worker.wave_call import WaveCall
 from agentraft_ray._serving.vllm.server import local_engines
 from agentraft_ray.verifier import VLLMVerifier
 from tests.verifier.vllm.test_vllm import request
@@ -37,6 +38,26 @@ async def test_typed_generator_shares_its_server_with_a_judge() -> None:
         assert (await judge.verify(request(deadline_s=600))).failure is None
     finally:
         judge.close()
+
+
+async def test_batch_uses_waves(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = []
+    send = WaveCall.send
+
+    async def note(call: WaveCall) -> str | None:
+        replies.append(await send(call))
+        return replies[-1]
+
+    monkeypatch.setattr(WaveCall, "send", note)
+    prompt = llm("Extract the address: {text}", output=Address, model=f"vllm:{GRANITE}")
+    rows = [{"text": f"{number} Rue Neuve, Lyon, France"} for number in range(1, 5)]
+    try:
+        async with wrap(Step("read", prompt), store="memory") as coordinator:
+            status = await coordinator.batch(rows, name="addresses").aio.run()
+    finally:
+        VLLMVerifier(GRANITE).close()
+    assert (status.succeeded, len(replies)) == (4, 4)
+    assert all(replies)
 
 
 async def test_each_retry_finds_a_new_candidate() -> None:
