@@ -1,5 +1,6 @@
 """Tests for metric values, label cardinality and the Prometheus text format."""
 
+import asyncio
 import json
 from collections.abc import Iterator
 from pathlib import Path

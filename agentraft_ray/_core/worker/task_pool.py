@@ -249,7 +249,7 @@ class TaskPool:
                     worker.is_yielding = False
                     worker.since = time.perf_counter()
         except GeneratorExit:  # the event loop has ended: nothing can run the waiting jobs
-            queue.clear()
+            self._queue.clear()
             raise
         finally:
             self._on_worker_done(worker)
