@@ -41,8 +41,9 @@ class Deadline:
 
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
-        self._token = _current.set(self)
+        # A timer whose context has this deadline would keep the step's data in a reference cycle.
         self._timer = asyncio.get_running_loop().call_later(self.timeout_s, self._expire)
+        self._token = _current.set(self)
 
     async def __aexit__(
         self,

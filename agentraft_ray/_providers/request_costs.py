@@ -79,12 +79,16 @@ class RequestCosts:
             return seen
         return max(seen, lost_output_tokens(self._body))
 
+    @cached_property
+    def _input_tokens(self) -> int:
+        return estimate_tokens(self._body)
+
     def _estimate(self, output_tokens: int) -> ModelUsage:
         request = self._request
         if request.is_conversation:
-            return ModelUsage("", "", estimate_tokens(self._body), output_tokens)
+            return ModelUsage("", "", self._input_tokens, output_tokens)
         has_tokens = request.wire is not None or "embed" in request.operation.lower()
-        return ModelUsage("", "", estimate_tokens(self._body) if has_tokens else 0, 0)
+        return ModelUsage("", "", self._input_tokens if has_tokens else 0, 0)
 
 
 def _is_refused(response: ModelResponse) -> bool:

@@ -29,7 +29,7 @@ class EventLoopThread:
     Args:
         name: The name of the thread.
         stopped: The error message for calls made after `stop`.
-        loop: A new event loop to run, or None to create a standard one.
+        loop: A new event loop to run, or None to create one.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class EventLoopThread:
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self._stopped = stopped
-        self._loop = loop or asyncio.new_event_loop()
+        self._loop = loop or uvloop.new_event_loop()
         self._loop.set_default_executor(default_executor())
         self._is_stopped = False
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
@@ -178,7 +178,7 @@ def run_sync_loop() -> EventLoopThread:
     global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
     with _creation_lock:
         if _run_sync_loop is None:
-            _run_sync_loop = EventLoopThread("agentraft run_sync", loop=uvloop.new_event_loop())
+            _run_sync_loop = EventLoopThread("agentraft run_sync")
         return _run_sync_loop
 
 
