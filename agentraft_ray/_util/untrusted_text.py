@@ -13,6 +13,7 @@ later step or a human would receive.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
 import unicodedata
@@ -119,6 +120,7 @@ class Fence:
         return f"<<<{self.tag} {title}\n{mark_untrusted(text)}\n{self.tag}>>>"
 
 
+@functools.lru_cache(maxsize=4_096)
 def _is_hidden(char: str) -> bool:
     # Unnecessary joiners have already been replaced.
     if char in "\t\n" or _JOINERS.match(char):
