@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+import uvloop
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.engine.connection import SUSPEND_S
@@ -605,7 +606,7 @@ class ClusterClient:
 
     def __init__(self, spec: CoordinatorSettings, store: RunStore, cipher: Cipher) -> None:
         self.name = spec.deployment
-        self.background = EventLoopThread(f"agentraft {self.name}", CLOSED)
+        self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # Set as soon as closing starts.
         self.is_connected = True
         self._callers: set[asyncio.Task[Any]] = set()

@@ -9,8 +9,6 @@ import os
 import threading
 from collections.abc import Iterable, Mapping
 
-import uvloop
-
 from agentraft_ray._providers.limited_calls import current_limits
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import RateLimiter, Reservation
@@ -52,7 +50,7 @@ class ProcessPermits(Permits):
         """The event loop on which permits are requested and granted."""
         with self._starting:
             if self._loop is None:
-                self._loop = uvloop.new_event_loop()
+                self._loop = asyncio.new_event_loop()
                 EventLoopThread("agentraft rate limiter", loop=self._loop)
             return self._loop
 

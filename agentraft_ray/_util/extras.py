@@ -21,7 +21,7 @@ __all__ = [
 _GROUNDING = ("simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
-    "cluster": ("ray",),
+    "cluster": ("ray", "uvloop"),
     "batch": ("boto3", "pandas", "pyarrow"),
     "archive": ("boto3", "pyarrow"),
     "files": ("PIL", "cachetools", "markdownify", "pypdfium2", "selectolax"),
@@ -30,7 +30,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "folders": ("dulwich",),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
-    "ray-serve": ("fastapi", "ray", "uvicorn", "watchfiles"),
+    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),
     "anthropic": ("anthropic",),
     "bedrock": ("boto3",),
     "google": ("google.genai",),

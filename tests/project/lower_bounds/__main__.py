@@ -26,7 +26,7 @@ FRAMEWORKS = {"langgraph", "openai-agents", "pydantic-ai", "smolagents", "strand
 OTHERS = EXTRAS.keys() - WITH_TORCH - COLLECTIONS - RAY - FRAMEWORKS
 TEST_TOOLS = ["httpx", "hypothesis", "pytest", "pytest-asyncio", "pytest-xdist"]
 # Some tests import these. Without its extras, Ray accepts the oldest aiohttp and Starlette.
-BARE_RAY = ("ray",)
+BARE_RAY = ("ray", "uvloop")
 # Old releases use deprecated features of their own dependencies.
 PYTEST_OPTIONS = (
     "--disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin -q "

@@ -149,7 +149,16 @@ class Accounting:
         undone = [it for it in answers if it.undone_call == call.content]
         if not undone or undone[-1].content == call.content:  # That human has seen this call.
             return
-        if catalog.doubts(undone[-1], self._scope):
+        answer = undone[-1]
+        if answer.effect.run_id == self._execution.host.ctx.run_id:
+            earlier = await self._execution.read(answer.effect.position)
+            await self._history.drop_if_left(self._scope, earlier)
+        # If the effect was undone for a call that is still to come, that call would ask again.
+        history = self._history
+        is_early = answer.call and not (
+            answer.call in history.known or history.has_requested(answer.call)
+        )
+        if is_early or catalog.doubts(answer, self._scope):
             shown = describe_call(call.to_listed_call())
             text = f"The step requests {shown} again, although an equal effect was undone."
             await ask_to_continue(self._execution, self._scope, (b"undone", call.id), text)

@@ -284,6 +284,8 @@ class ChildCall(StepCall):
             revision = None
             if earlier and (self._replaces or not self._is_resumed(earlier)):
                 revision = self._revision(earlier)
+            if earlier and revision and revision.undone:
+                await history.drop_if_left(self.scope, earlier)
             await self._prepare_start(earlier, revision)
             if earlier is None:
                 self._refer_to(self._own_id, self._new_info(None))

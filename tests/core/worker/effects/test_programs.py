@@ -514,3 +514,68 @@ async def test_task_behind_a_failed_wait_does_not_pay_beside_the_fallback(
     async with wrap(Step("settle", settle), store="memory") as shop:
         result = await shop.run(Task("Settle the invoice"))
     assert len(paid) == 1, (paid, result.status, result.error)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("falls_back", [False, True])
+@pytest.mark.parametrize("is_shielded", [False, True])
+async def test_undone_payment_behind_a_failed_wait_is_not_repeated(
+    is_shielded, falls_back, is_child
+):
+    paid, has_paid = [], asyncio.Event()
+
+    async def pay(way):
+        paid.append(way)
+        has_paid.set()
+        await asyncio.sleep(4 * PATIENCE_S)
+        return way
+
+    async def pay_by_card(ctx):
+        return await ctx.once("card", pay, "card")
+
+    async def decline():
+        await has_paid.wait()
+        await fail(PATIENCE_S)
+
+    async def settle(ctx):
+        task = asyncio.ensure_future(
+            ctx.run(Step("card", pay_by_card)) if is_child else pay_by_card(ctx)
+        )
+        with contextlib.suppress(LookupError, TimeoutError):
+            if is_shielded:
+                shielded = asyncio.shield(task)
+                await has_paid.wait()
+                return await asyncio.wait_for(shielded, PATIENCE_S)
+            return await asyncio.gather(task, decline())
+        await asyncio.wait([task])
+        return await ctx.once("wire", pay, "wire") if falls_back else "unpaid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        assert (await shop.run(Task("Pay", id="r"))).status == "waiting"
+        await shop.answer("r", "undone")
+        result = await shop.resume("r")
+    assert (result.status, paid) == ("succeeded", ["card", "wire"][: 1 + falls_back]), result.error
+
+
+async def test_step_asks_before_it_repeats_a_fallback_that_was_undone_for_a_late_task():
+    paid, has_fallen_back = [], asyncio.Event()
+
+    async def pay_late(ctx):
+        await has_fallen_back.wait()
+        await ctx.once("card", paid.append, "card")
+
+    async def settle(ctx):
+        has_fallen_back.clear()
+        task = asyncio.ensure_future(pay_late(ctx))
+        with contextlib.suppress(LookupError):
+            await asyncio.gather(task, fail(0))
+        await ctx.once("wire", paid.append, "wire")
+        has_fallen_back.set()
+        await asyncio.wait([task])
+        return "paid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        await shop.run(Task("Pay", id="r"))
+        await shop.answer("r", "undone")
+        assert "an equal effect was undone" in (await shop.resume("r")).waiting_for[0]
+    assert paid == ["wire"]
