@@ -56,7 +56,7 @@ class _Call(PlainCall):
     async def send(self) -> tuple[int, Mapping[str, str]]:
         await next_stage()
         self.response = await self._session.post(
-            self._url, data=self.content, timeout=self._timeout, allow_redirects=False
+            self._url, data=self.content, timeout=self._timeout
         )
         return self.response.status, self.response.headers
 
@@ -104,11 +104,8 @@ class PreparedPost:
         self._url = URL()
         self._session: aiohttp.ClientSession | None = None
 
-    async def send(self, body: dict[str, Any], timeout_s: float, connect_s: float) -> bytes | None:
-        """Return the body of a successful response, or None for a redirect.
-
-        Any other response or failure raises the SDK's exception.
-        """
+    async def send(self, body: dict[str, Any], timeout_s: float, connect_s: float) -> bytes:
+        """Return the body of a successful response, or raise the SDK's exception."""
         session = self._session or await self._prepare()
         call = _Call(session, self._url, msgspec.json.encode(body), timeout_s, connect_s)
         try:
@@ -121,14 +118,12 @@ class PreparedPost:
         finally:
             call.close()
         response = call.response
-        if response.status < 300:
-            return content
-        if response.status >= 400:
+        if response.status >= 300:
             headers = [
                 pair for pair in response.raw_headers if pair[0].lower() not in _BODY_HEADERS
             ]
             await self._pass_to_sdk(response.status, headers, content)
-        return None
+        return content
 
     async def _pass_to_sdk(
         self, status: int, headers: list[tuple[bytes, bytes]], content: bytes

@@ -129,9 +129,7 @@ class SdkClient:
         headers = body.pop("extra_headers", {})
         is_plain = path == self.path and not headers and not body.get("stream")
         if self._prepared is not None and is_plain and not self._is_observed():
-            content = await self._prepared.send(body, timeout_s, connect_s)
-            if content is not None:
-                return content
+            return await self._prepared.send(body, timeout_s, connect_s)
         timeout = self._timeout_class(timeout_s, connect=connect_s)
         response = await self._post_with_sdk(path, body, headers, timeout=timeout)
         return bytes(response.content)

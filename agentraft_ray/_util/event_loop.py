@@ -11,8 +11,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-import uvloop
-
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
@@ -29,7 +27,7 @@ class EventLoopThread:
     Args:
         name: The name of the thread.
         stopped: The error message for calls made after `stop`.
-        loop: A new event loop to run, or None to create one.
+        loop: A new event loop to run, or None to create a standard one.
     """
 
     def __init__(
@@ -39,7 +37,7 @@ class EventLoopThread:
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self._stopped = stopped
-        self._loop = loop or uvloop.new_event_loop()
+        self._loop = loop or asyncio.new_event_loop()
         self._loop.set_default_executor(default_executor())
         self._is_stopped = False
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
@@ -174,6 +172,8 @@ def run_sync_loop() -> EventLoopThread:
     """Return the event loop that all `run_sync` calls in this process share.
 
     The loop is never closed, because provider clients are bound to the loop that created them.
+    It runs users' steps, so it is no uvloop, whose subprocesses cannot open /dev/stdout and lack
+    options such as `process_group`.
     """
     global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
     with _creation_lock:

@@ -79,7 +79,8 @@ async def test_redirect_is_followed_and_cookie_is_returned(provider, server):
         )
         for _ in range(2):
             assert await ask(provider, server.base_url(provider)) == "Moved"
-    assert len(other.requests) == 2
+    assert len(server.requests) == len(other.requests) == 2
+    assert "authorization" not in other.requests[0].headers
     assert server.requests[-1].headers["cookie"] == "a=b"
 
 

@@ -5,7 +5,7 @@ import contextlib
 import inspect
 import threading
 
-from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.event_loop import EventLoopThread, run_sync_loop
 
 
 async def test_cancellation_does_not_wait_for_work_that_never_starts() -> None:
@@ -23,3 +23,13 @@ async def test_cancellation_does_not_wait_for_work_that_never_starts() -> None:
     finally:
         thread.stop()
     assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED
+
+
+def test_subprocess_of_a_synchronous_call_has_ordinary_pipes() -> None:
+    async def echo() -> bytes:
+        process = await asyncio.create_subprocess_shell(
+            "echo hi > /dev/stdout", stdout=asyncio.subprocess.PIPE, process_group=0
+        )
+        return (await process.communicate())[0]
+
+    assert run_sync_loop().run(echo()) == b"hi\n"

@@ -116,6 +116,8 @@ _sending: ContextVar[_Sending | None] = ContextVar("agentraft_sending", default=
 
 def is_of_interest(method: str, url: str) -> bool:
     """Return False if a request needs no `intercept`. `url` may be only the path."""
+    if (outer := _sending.get()) is not None and not issubclass(outer.library, HttpCall):
+        return False  # `send_own` has already counted and metered the request.
     return request_counter.get() is not None or _may_be_observed(method, url)
 
 

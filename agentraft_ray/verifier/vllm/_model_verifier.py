@@ -65,6 +65,7 @@ _MIN_TIMEOUT_S = 0.001
 
 
 _Question = str | list[int]
+type _Windows = tuple[Sequence[_Question], str]  # The inputs, and a description of the omissions.
 """The text of a prompt, or its token ids."""
 
 _Score = Callable[[Sequence[_Question]], Awaitable[Scores | VerifierFault]]
@@ -301,13 +302,12 @@ class ModelVerifier(ThresholdVerifier):
     # --- models that score a whole output ---
 
     async def _verify_output(self, request: VerifyInput, score: _Score) -> VerificationResult:
-        sources = await in_thread(JudgeSources, request)
+        sources, questions, question = await in_thread(self._read_output, request)
         if sources.files:
             return abstention([file for _, file in sources.files], self.name)
-        questions = self._questions(request.output, sources)
         answer: Scores | VerifierFault = VerifierFault(FaultKind.TOO_LONG, "no prompt fits")
         notes: tuple[str, ...] = ()
-        while question := await in_thread(next, questions, None):
+        while question:
             inputs, left_out = question
             notes = (f"not shown to the model: {left_out}",) if left_out else ()
             if not inputs:
@@ -318,14 +318,21 @@ class ModelVerifier(ThresholdVerifier):
             answer = await score(inputs)
             if isinstance(answer, Scores) or answer.kind is not FaultKind.TOO_LONG:
                 break
+            question = await in_thread(next, questions, None)
         if isinstance(answer, VerifierFault):
             return _without_answer(answer, notes)
         verdict = self._verdict(self._worst_window(answer), len(answer.probabilities), notes)
         return replace(verdict, prompt=self._prompt_of(answer))
 
-    def _questions(
-        self, output: Any, sources: JudgeSources
-    ) -> Iterator[tuple[Sequence[_Question], str]]:
+    def _read_output(
+        self, request: VerifyInput
+    ) -> tuple[JudgeSources, Iterator[_Windows], _Windows | None]:
+        """Return the sources, the shorter questions and the first one. This may read the store."""
+        sources = JudgeSources(request)
+        questions = self._questions(request.output, sources)
+        return sources, questions, None if sources.files else next(questions, None)
+
+    def _questions(self, output: Any, sources: JudgeSources) -> Iterator[_Windows]:
         """Yield ever shorter inputs for the engine, each with a description of the omissions."""
         for texts, left_out in self._prompter.questions(output, sources):
             if self._settings.mode != "head":
