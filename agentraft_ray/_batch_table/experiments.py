@@ -15,11 +15,18 @@ from agentraft_ray.errors import BatchNotFound
 async def read_experiments(logs: RunLogs, batch: str, head: Head | None = None) -> dict[str, Head]:
     """Return the heads of a batch's experiments by name, oldest first.
 
-    Without the batch's `head`, this includes those of an expired batch with the same name.
+    Without the batch's `head`, this includes the probes of its diagnoses, and the experiments of
+    an expired batch with the same name.
     """
     found = {}
     for name in await list_batch_names(logs):
         if name.startswith(experiment_prefix(batch)):
             with contextlib.suppress(BatchNotFound):
                 found[name] = await BatchTable(logs, name).head()
-    return {name: it for name, it in found.items() if head is None or it.salt == head.salt}
+    if head is None:
+        return found
+    return {
+        name: own
+        for name, own in found.items()
+        if own.salt == head.salt and not (own.origin and own.origin.has_probes)
+    }

@@ -79,6 +79,8 @@ class Origin(msgspec.Struct, frozen=True):
     Attributes:
         skipped: The number of the batch's rows that could not be drawn, by reason.
         reused_tools: See `BatchComparison`, also for `live_rows` and `untried_effects`.
+        excluded: A digest of the rows that a diagnosis has kept out of the experiment, or "".
+        has_probes: Whether the rows are the probes of a diagnosis, which no comparison can use.
     """
 
     batch: str
@@ -88,6 +90,8 @@ class Origin(msgspec.Struct, frozen=True):
     reused_tools: tuple[str, ...] = ()
     live_rows: int = 0
     untried_effects: tuple[str, ...] = ()
+    excluded: str = ""
+    has_probes: bool = False
 
 
 class Collected(msgspec.Struct, frozen=True):

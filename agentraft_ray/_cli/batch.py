@@ -6,12 +6,13 @@ import signal
 from collections.abc import Awaitable
 from datetime import datetime
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray._cli.basics import OK
+from agentraft_ray._cli.basics import OK, STOPPED
 from agentraft_ray._cli.batch_audit import audit_command
 from agentraft_ray._cli.batch_compare import EXIT_CODES as COMPARISON_EXIT_CODES
 from agentraft_ray._cli.batch_compare import ComparisonReport, compare_command, report_options
@@ -39,12 +40,13 @@ from agentraft_ray._cli.options import (
     undone_option,
     verifier_option,
 )
-from agentraft_ray._cli.output import Printer, only_results_on_stdout
-from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
+from agentraft_ray._cli.output import Printer, file_errors, only_results_on_stdout
+from agentraft_ray._cli.prompt_options import PromptJob, engine_option, prompt_options
 from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._core.log.inherited_decisions import Discard
 from agentraft_ray._core.protocol.data.values import OnReject
 from agentraft_ray._util.import_paths import add_project_to_path
+from agentraft_ray._util.plots import check_plot
 from agentraft_ray.batch import AsyncBatch, BatchStatus, RowFilter
 from agentraft_ray.batch._planning.plan import RISKS, BatchPlan
 from agentraft_ray.errors import BatchNotFound
@@ -358,6 +360,110 @@ def collect(
     return OK
 
 
+_read_only_option = click.option(
+    "--read-only", multiple=True, metavar="TOOL", help="A tool that may run again. May be repeated."
+)
+_yes_option = click.option(
+    "--yes", "-y", is_flag=True, help="Let all tools run that are not effects."
+)
+_DIAGNOSIS_EXIT_CODES = """\b
+Exit codes:
+  0    the diagnosis is complete
+  1    the command has failed
+  2    invalid arguments or configuration
+  4    the diagnosis is paused, for example by its budget
+"""
+
+
+@batch.command(epilog=_DIAGNOSIS_EXIT_CODES)
+@click.argument("name")
+@click.option("--second", required=True, metavar="MODEL", help="Another cheap model.")
+@click.option("--strong", required=True, metavar="MODEL", help="The model that decides disputes.")
+@click.option(
+    "--target",
+    type=click.FloatRange(0, 1, min_open=True, max_open=True),
+    help="The share of rows that must not ship a wrong result unread. It may add reviews.",
+)
+@click.option(
+    "--sample",
+    type=click.IntRange(0),
+    default=200,
+    show_default=True,
+    help="The number of other rows that confirm the plan, or 0.",
+)
+@click.option(
+    "--budget",
+    "total",
+    multiple=True,
+    metavar="NAME=N",
+    help="The budget of the diagnosis: tokens or usd (default: as large as the batch's).",
+)
+@click.option("--dry-run", is_flag=True, help="Print only the forecast, and call no model.")
+@click.option(
+    "--report",
+    type=click.Path(path_type=Path),
+    help="Draw the steps, and the gain against the cost, in this .svg, .png or .pdf file.",
+)
+@_read_only_option
+@_yes_option
+@pipeline_option
+@verifier_option
+@cluster_option
+@quiet_option
+@partial(run_options, budget_flag="--row-budget")
+@json_option
+@store_options
+@engine_option
+def diagnose(
+    name: str,
+    second: str,
+    strong: str,
+    target: float | None,
+    sample: int,
+    report: Path | None,
+    read_only: tuple[str, ...],
+    yes: bool,
+    pipeline: str,
+    **options: Any,
+) -> int:
+    """Find the steps of a batch that err, and the cheapest votes that protect them.
+
+    Each step runs again on its stored inputs with two other models, and an experiment confirms the
+    chosen votes on other rows. The batch stays as it is, and no effect starts. Repeat the command
+    to continue after an interruption.
+
+    \b
+    Examples:
+      agentraft batch diagnose november --second openai:MODEL --strong anthropic:MODEL --dry-run
+      agentraft batch diagnose november --second openai:MODEL --strong anthropic:MODEL \\
+          --budget usd=2 --report diagnosis.svg
+    """  # noqa: D301
+    if report:
+        check_plot(report, "--report")
+    job = BatchCommandRun(
+        name, prompt=None, output=None, overwrite=False, columns=(), allow=(), **options
+    )
+    diagnosis = job.diagnose(
+        pipeline,
+        second=second,
+        strong=strong,
+        target=target,
+        sample=sample,
+        read_only=read_only,
+        confirm=yes,
+    )
+    printer: Printer = options["printer"]
+    if printer.as_json:
+        printer.document(diagnosis.to_dict())
+    else:
+        for line in str(diagnosis).splitlines():
+            printer.line(line)
+    if report and diagnosis.steps:
+        with file_errors():
+            diagnosis.plot(report)
+    return STOPPED if diagnosis.pause else OK
+
+
 @batch.command(epilog=COMPARISON_EXIT_CODES)
 @click.argument("name")
 @pipeline_option
@@ -371,10 +477,8 @@ def collect(
     metavar="NAME=N",
     help="The experiment's budget: tokens or usd (default: as large as the batch's).",
 )
-@click.option(
-    "--read-only", multiple=True, metavar="TOOL", help="A tool that may run again. May be repeated."
-)
-@click.option("--yes", "-y", is_flag=True, help="Let all tools run that are not effects.")
+@_read_only_option
+@_yes_option
 @report_options
 @verifier_option
 @cluster_option

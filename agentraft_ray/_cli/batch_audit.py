@@ -18,6 +18,7 @@ from agentraft_ray._cli.output import Printer, only_results_on_stdout
 from agentraft_ray._cli.prompt_options import engine_option
 from agentraft_ray._files.tables.base import Columns
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
+from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -93,8 +94,6 @@ def audit_command(
       agentraft batch audit november --shadow app:new_verifier
       agentraft batch audit november --all-voters --size 800
     """  # noqa: D301
-    from agentraft_ray.evaluation._measurement.report import check_plot  # noqa: PLC0415 - slow import
-
     if plot:
         check_plot(plot)
         if not options["shadow"]:

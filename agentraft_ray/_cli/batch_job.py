@@ -7,6 +7,7 @@ import signal
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
@@ -30,7 +31,7 @@ from agentraft_ray._cli.output import Printer, file_errors, only_results_on_stdo
 from agentraft_ray._cli.prompt_options import PromptJob
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
-from agentraft_ray.batch import AsyncBatch, BatchComparison, BatchStatus
+from agentraft_ray.batch import AsyncBatch, BatchComparison, BatchStatus, Diagnosis
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk
 from agentraft_ray.cluster._pipeline_references import build_budget
@@ -55,7 +56,7 @@ class Options(TypedDict):
 
 
 class BatchCommandRun:
-    """One execution of `run`, `retry` or `experiment`. See `_execution_options`."""
+    """One execution of `run`, `retry`, `experiment` or `diagnose`. See `_execution_options`."""
 
     def __init__(
         self,
@@ -155,6 +156,25 @@ class BatchCommandRun:
                     confirm=confirm,
                     progress=self._show_progress,
                 )
+            finally:
+                if self._line is not None:
+                    self._line.erase()
+
+    def diagnose(self, pipeline: str, **options: Any) -> Diagnosis:
+        """Print the forecast of a diagnosis, and then run it unless this is a dry run."""
+        add_project_to_path()
+        with self._running(pipeline) as coordinator:
+            batch = coordinator.batch(name=self._name)
+            batch.aio.shows_progress = False
+            diagnose = partial(
+                batch.diagnose, budget=self._limits["budget"], progress=self._show_progress
+            )
+            planned = diagnose(dry_run=True, **options)
+            if self._is_dry:
+                return planned
+            self._printer.note(planned.forecast)
+            try:
+                return diagnose(**options)
             finally:
                 if self._line is not None:
                     self._line.erase()

@@ -15,9 +15,9 @@ from agentraft_ray._cli.batch_audit import importable_coordinator
 from agentraft_ray._cli.options import open_client, store_options
 from agentraft_ray._cli.output import echo, file_errors
 from agentraft_ray._util.import_paths import add_project_to_path
+from agentraft_ray._util.plots import check_plot
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
-from agentraft_ray.evaluation._measurement.report import check_plot
 from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Settings
 from agentraft_ray.evaluation._training.sources import StoreAccess
 from agentraft_ray.evaluation._training.train import train

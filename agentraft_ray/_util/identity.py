@@ -12,6 +12,7 @@ __all__ = [
     "CHILD_RUN_ID",
     "GENESIS",
     "NO_OWNER",
+    "SHARED_KEY_CHARS",
     "OwnerToken",
     "chain",
     "check_new_run_id",
@@ -37,6 +38,9 @@ _DIGEST_BYTES = 32
 
 CHILD_RUN_ID = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 """The form of a child run's id, with the groups origin and depth."""
+
+SHARED_KEY_CHARS = 12
+"""The number of characters with which the keys of a row and of its probes start alike."""
 
 GENESIS = bytes(_DIGEST_BYTES)
 """The head hash of an empty log."""

@@ -1,6 +1,7 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
+from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis
 from agentraft_ray.batch._planning.forecast import CostForecast
 from agentraft_ray.batch._planning.plan import BatchPlan, Risk
 from agentraft_ray.batch._quality.comparison import BatchComparison, ComparedBatch
@@ -30,6 +31,7 @@ __all__ = [
     "BatchStatus",
     "ComparedBatch",
     "CostForecast",
+    "Diagnosis",
     "PauseKind",
     "ProviderJob",
     "Risk",

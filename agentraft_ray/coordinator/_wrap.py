@@ -314,11 +314,13 @@ def wrap(
             notify=notifications,
         )
 
-    def rewrap(store: RunStore, other: Pipeline | Step | str) -> Coordinator:
+    def rewrap(
+        store: RunStore, other: Pipeline | Step | str, verifier: Verifier | None = chosen
+    ) -> Coordinator:
         other = other if isinstance(other, str) else as_pipeline(other)
         found = as_pipeline(import_object(other)) if isinstance(other, str) else other
         _check_types(found, None, None)
-        general = default_verifier(found) if chosen is None else chosen
+        general = default_verifier(found) if verifier is None else verifier
         compiled = compile_pipeline(found, general, settings, plain)
         return host(other, compiled, store, owns_store=False)
 

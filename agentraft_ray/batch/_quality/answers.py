@@ -41,6 +41,7 @@ __all__ = [
     "differing_fields",
     "differs_in_text",
     "interpret_answer",
+    "is_free_text",
     "matches_answer",
 ]
 
@@ -251,13 +252,14 @@ def differs_in_text(output: Any, answer: Any, shape: Shape) -> bool:
     classes = shape.class_fields()
     found = list(_differences(node(output), node(answer), ()))
     return bool(found) and all(
-        path_text(path) not in classes and _is_free_text(expected) for path, expected in found
+        path_text(path) not in classes and is_free_text(expected) for path, expected in found
     )
 
 
-def _is_free_text(value: Any) -> bool:
+def is_free_text(value: Any) -> bool:
+    """Return True for a text, or a list with a text, that is too long to be a name or a code."""
     if isinstance(value, list | tuple):
-        return any(map(_is_free_text, value))
+        return any(map(is_free_text, value))
     if not isinstance(value, str):
         return False
     return len(value.split()) >= _MIN_TEXT_WORDS or len(value) >= _MIN_TEXT_CHARS

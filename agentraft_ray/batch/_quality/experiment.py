@@ -83,6 +83,7 @@ class BatchExperiment:
 
     Attributes:
         drive: Runs some rows of the experiment's table.
+        excluded: The keys of the rows that must not be drawn, because they have chosen the version.
     """
 
     runner: CoordinatorPort
@@ -92,6 +93,7 @@ class BatchExperiment:
     budget: Budget | None
     read_only: frozenset[str]
     confirm: bool | Confirm
+    excluded: frozenset[str] = frozenset()
 
     async def run(self, settings: BatchSettings, reader: RowReader | None) -> str:
         """Start or continue the experiment, and return its name.
@@ -109,7 +111,7 @@ class BatchExperiment:
             if not (tools := await _find_unconfirmed_tools(table) - found):
                 await self._store_reuse(table)
                 return table.name
-            self._confirm(tools)
+            self.confirm_tools(tools)
             found |= tools
             # A run keeps the tools that it was started with, so the rows start again.
             await delete_experiment(self._client.store, table.name)
@@ -196,10 +198,10 @@ class BatchExperiment:
                 f"{self.batch.name!r} has none ({reasons or 'no row has ended'}). Finish some "
                 "rows, or edit the pipeline. If an edit is not noticed, set a new Step(version=)."
             )
-        self._confirm(await self._list_known_tools(rows))
+        self.confirm_tools(await self.list_known_tools(rows))
         if is_new:
-            await self._create(table, head)
-        elif (await table.head()).ended:
+            await self.create(table, head)
+        elif (await table.head()).ended and not self.excluded:
             _log.warning(
                 "The experiment %s has already tried this version, and keeps its results. If you "
                 "have changed a limit, a data file, a variable or a notebook's other functions, "
@@ -220,22 +222,29 @@ class BatchExperiment:
         return table
 
     async def _find_existing(self, head: Head) -> BatchTable | None:
-        present = await self._read_tried()
+        present = (*await self._read_tried(), self._excluded_digest)
         for name, own in (await read_experiments(self._client.logs, self.batch.name, head)).items():
-            tried = own.origin and (own.origin.version, own.origin.code)
+            tried = own.origin and (own.origin.version, own.origin.code, own.origin.excluded)
             if tried == present:
                 return BatchTable(self._client.logs, name)
         return None
 
-    async def _create(self, table: BatchTable, head: Head) -> None:
+    @cached_property
+    def _excluded_digest(self) -> str:
+        keys = map(str.encode, sorted(self.excluded))
+        return digest_of_parts(*keys).hex()[:16] if self.excluded else ""
+
+    async def create(self, table: BatchTable, head: Head, *, has_probes: bool = False) -> None:
+        """Create an empty table that expires with the batch, whose head is `head`."""
         store = self._client.store
+        origin = Origin(self.batch.name, *await self._read_tried(), excluded=self._excluded_digest)
         _, [retention] = await store.read_table(
             BATCH_TABLE_PREFIX + self.batch.name, [RETENTION_FIELD]
         )
         await expire_with_batch(store, table.name, self.batch.name)
         await table.create(
             retention=Retention.decode(retention) if retention else None,
-            origin=Origin(self.batch.name, *await self._read_tried()),
+            origin=replace(origin, has_probes=has_probes),
             salt=head.salt,
             settings=replace(head.settings, canary=0, provider_jobs=False),
         )
@@ -286,7 +295,7 @@ class BatchExperiment:
         async for chunk in self.batch.scan():
             entries = []
             for entry in chunk:
-                if entry.is_gone:
+                if entry.is_gone or entry.key in self.excluded:
                     continue
                 if entry.status == "cancelled" and entry.has_run:
                     skipped[CANCELLED] += 1
@@ -321,7 +330,7 @@ class BatchExperiment:
                 return None
         return reasons
 
-    async def _list_known_tools(self, rows: Sequence[Entry]) -> set[str]:
+    async def list_known_tools(self, rows: Sequence[Entry]) -> set[str]:
         """Return the tools that the steps declare, and that the batch has called."""
         tools = set[str]()
         for step in self.runner.compiled.pipeline.block:
@@ -330,7 +339,8 @@ class BatchExperiment:
             tools |= (await RecordedCalls.read(self._client.logs, self.batch.run_id(entry))).tools
         return tools - BUILT_IN_READS
 
-    def _confirm(self, tools: set[str]) -> None:
+    def confirm_tools(self, tools: set[str]) -> None:
+        """Allow these tools to run, or raise InvalidConfig."""
         unknown = sorted(tools - self.read_only)
         if not unknown or self.confirm is True:
             return
@@ -362,13 +372,14 @@ class BatchExperiment:
                 if original.is_erased:
                     await table.transact(partial(_erase, own.position), [own.position])
                 elif task is not None and original.content == own.content:
-                    scope = await self._build_scope(original)
+                    scope = await self.build_scope(original)
                     task = replace(original.relocate_files(task), is_graded=True, experiment=scope)
                     rows.append(InputRow(own.id, own.key, own.content, task, answer=own.answer))
             if rows:
                 yield rows
 
-    async def _build_scope(self, original: Entry) -> ExperimentScope:
+    async def build_scope(self, original: Entry) -> ExperimentScope:
+        """Return the rules for the tools and effects of a run that repeats a row."""
         allowed = None if self.confirm is True else tuple(sorted(self.read_only))
         if not await self._reuses_results(original):
             return ExperimentScope(allowed)

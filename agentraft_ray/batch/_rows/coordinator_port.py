@@ -9,7 +9,6 @@ from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.engine.connection import ManagerConnection
 from agentraft_ray._core.engine.observers import EventHook
 from agentraft_ray.client import Client
-from agentraft_ray.pipeline import Pipeline, Step
 
 
 class CoordinatorPort(Protocol):
@@ -24,5 +23,5 @@ class CoordinatorPort(Protocol):
     @property
     def on_event(self) -> EventHook | None: ...
     @property
-    def rewrap(self) -> Callable[[Pipeline | Step | str], CoordinatorPort] | None: ...
+    def rewrap(self) -> Callable[..., CoordinatorPort] | None: ...
     async def close(self) -> None: ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -15,8 +16,9 @@ from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.verifier._base import Verifier
 
-__all__ = ["BatchCommand", "build_redo_command", "build_run_command"]
+__all__ = ["BatchCommand", "build_redo_command", "build_run_command", "wrap_pipeline"]
 
 
 class BatchCommand(NamedTuple):
@@ -59,7 +61,7 @@ async def build_redo_command(
     if not step and given <= {"where"}:
         filters["status"] = "failed"
     coordinator = (
-        context.coordinator if pipeline is None else await _wrap_pipeline(context, pipeline)
+        context.coordinator if pipeline is None else await wrap_pipeline(context, pipeline)
     )
     if step and coordinator is not None and coordinator.compiled.plan.index_of(step) is None:
         raise InvalidConfig(
@@ -73,11 +75,16 @@ async def build_redo_command(
     return BatchCommand(coordinator, parse_risks(allow), filters, redo, undone)
 
 
-async def _wrap_pipeline(context: BatchContext, pipeline: Pipeline | Step | str) -> CoordinatorPort:
+async def wrap_pipeline(
+    context: BatchContext, pipeline: Pipeline | Step | str, verifier: Verifier | None = None
+) -> CoordinatorPort:
+    """Return a coordinator for another pipeline, with the same settings. The caller closes it."""
     rewrap = context.require_coordinator().rewrap
     if rewrap is None:
         raise InvalidConfig(
-            "pipeline= requires a coordinator from wrap. Use "
+            "pipeline= and diagnose require a coordinator from wrap. Use "
             f"wrap(pipeline).batch(name={context.name!r}) instead."
         )
+    if verifier is not None:
+        rewrap = partial(rewrap, verifier=verifier)
     return await runtime_threads.run(rewrap, pipeline)

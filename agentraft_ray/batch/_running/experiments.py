@@ -22,7 +22,7 @@ from agentraft_ray.batch._status import build_status, read_status
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Budget
 
-__all__ = ["run_experiment"]
+__all__ = ["drive_experiment", "run_experiment"]
 
 
 async def run_experiment(
@@ -37,7 +37,7 @@ async def run_experiment(
 ) -> str:
     """Run an experiment, and return its name. See `AsyncBatch.experiment`."""
     coordinator = context.require_coordinator()
-    drive = functools.partial(_drive, context.client, coordinator, progress)
+    drive = functools.partial(drive_experiment, context.client, coordinator, progress)
     head = await table.head()
     await refresh_rows(context.client, table)
     reader = None
@@ -50,7 +50,7 @@ async def run_experiment(
     return await experiment.run(context.merge_settings(head), reader)
 
 
-async def _drive(
+async def drive_experiment(
     client: Client,
     coordinator: CoordinatorPort,
     progress: Callable[[BatchStatus], None] | None,

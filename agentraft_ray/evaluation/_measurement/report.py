@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 import random
 from bisect import bisect_left
 from collections import Counter
@@ -13,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import Estimate, Proportion
+from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.errors import InvalidConfig
 
@@ -27,7 +26,6 @@ __all__ = [
     "VerifierReport",
     "auroc",
     "build_report",
-    "check_plot",
 ]
 
 CHANCE = 0.5
@@ -144,16 +142,6 @@ class VerifierReport:
         axes.set(xlim=(0, 100), ylim=(0, 101))
         axes.legend(loc="lower right", frameon=False)
         figure.savefig(path)
-
-
-def check_plot(path: Path) -> None:
-    """Raise InvalidConfig or MissingExtra unless a plot can be written to `path`."""
-    if path.is_dir() or not os.access(path.parent, os.W_OK):
-        raise InvalidConfig(f"--plot must be a file in a writable directory, got {path}.")
-    if path.suffix not in (".svg", ".png", ".pdf"):
-        raise InvalidConfig(f"--plot must be a .svg, .png or .pdf file, got {path}.")
-    with importing_extra("A plot", "report"):
-        import matplotlib as mpl  # noqa: F401, PLC0415 - optional dependency
 
 
 def build_report(

@@ -113,6 +113,7 @@ BATCH_PARTS = (
     "_quality",
     "_queries",
     "_running",
+    "_diagnosis",
     "_batch",
     "__init__",
 )

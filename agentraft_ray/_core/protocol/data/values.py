@@ -460,6 +460,20 @@ class RecordedResult(LogValue, frozen=True):
     is_error: bool
 
 
+class Probe(LogValue, frozen=True):
+    """One execution of one step on given outputs, for a diagnosis.
+
+    Attributes:
+        step: The position of the step in the diagnosed pipeline.
+        voter: The model to use, or "" for the step's own model.
+        outputs: The position and the encoded output of each of the step's ancestors.
+    """
+
+    step: int
+    voter: str
+    outputs: tuple[tuple[int, bytes], ...]
+
+
 class ExperimentScope(LogValue, frozen=True):
     """The rules for the calls of a run in an experiment.
 
@@ -468,12 +482,14 @@ class ExperimentScope(LogValue, frozen=True):
         receipts: The results of the effects of the batch's row.
         results: The outcomes of its other tools, in the order of their calls.
         place: The `RecordedResult.place` of this run.
+        probe: The work of a diagnosis's run, or None.
     """
 
     read_only: tuple[str, ...] | None = ()
     receipts: tuple[Receipt, ...] = ()
     results: tuple[RecordedResult, ...] = ()
     place: bytes = b""
+    probe: Probe | None = None
 
 
 NO_INPUTS = msgspec.msgpack.encode({})

@@ -1,0 +1,216 @@
+"""The result of `Batch.diagnose`: `Diagnosis`."""
+
+import os
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from agentraft_ray._util.display import cost_text, format_count
+from agentraft_ray._util.intervals import Proportion
+from agentraft_ray._util.plots import check_plot
+from agentraft_ray._util.terminal import one_line, table_text
+from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates
+from agentraft_ray.batch._diagnosis.subjects import Protection
+from agentraft_ray.batch._quality.comparison import BatchComparison
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.taxonomy import CostView
+
+__all__ = ["Diagnosis", "StepDiagnosis"]
+
+_MAX_FIELDS = 3
+_MAX_DRAWN_STEPS = 30
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepDiagnosis:
+    """The measurements of one step.
+
+    Attributes:
+        name: The name of the step.
+        rows: The number of rows that the second model has answered.
+        disputed: The share of those rows in which it disagrees with the stored output.
+        overruled: The estimated share in which the strong model disagrees with it.
+        followed: The number of overruled outputs that were replaced and followed. It is 0 if at
+            most one output was overruled.
+        harmful: The number of those that change the row's result or its effects.
+        fields: The fields of a record that were overruled, most frequent first.
+        advice: "escalate", "strong", "review", or None to leave the step as it is.
+        added_cost: The estimated cost of the advice, as a share of the measured steps' cost.
+    """
+
+    name: str
+    rows: int
+    disputed: float
+    overruled: float
+    followed: int
+    harmful: int
+    fields: tuple[str, ...]
+    advice: Protection | None
+    added_cost: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Diagnosis:
+    """The steps of a batch that err, and the cheapest votes that protect them. Print it.
+
+    Attributes:
+        forecast: The sentences that forecast the cost.
+        steps: The measured steps, first those whose overruled outputs most often change the result.
+            Each has a `name`, the number of probed `rows`, the shares that are `disputed` by the
+            second model and `overruled` by the strong one, the number of `followed` outputs and of
+            the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
+        unmeasured: The reason for each step or field that could not be measured, by name.
+        plan: The arguments to add to each `Step`, as source code, by the step's name.
+        pipeline: The pipeline with these arguments, or None if the plan is empty.
+        comparison: The experiment that has tried `pipeline` on other rows, or None.
+        confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
+            the proportions `right_before`, `right`, `wrong` and `in_review`, and the `gain`.
+        target: The `target` of the call.
+        probes: The number of times that a step has run alone.
+        cost: The cost of the probes and of the confirmation, including earlier calls.
+        pause: The reason why the diagnosis has stopped before its end, or "".
+    """
+
+    forecast: str
+    steps: tuple[StepDiagnosis, ...] = ()
+    unmeasured: dict[str, str] = field(default_factory=dict)
+    plan: dict[str, str] = field(default_factory=dict)
+    pipeline: Pipeline | None = field(default=None, repr=False)
+    comparison: BatchComparison | None = field(default=None, repr=False)
+    confirmed: ConfirmedRates | None = None
+    target: float | None = None
+    probes: int = 0
+    cost: CostView = CostView()
+    pause: str = ""
+    # The relative cost and the share of overruled rows, after each further vote.
+    _curve: tuple[tuple[float, float], ...] = field(default=(), repr=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the diagnosis as plain data for JSON, without its pipeline."""
+        return {
+            "forecast": self.forecast,
+            "steps": [asdict(step) for step in self.steps],
+            "unmeasured": self.unmeasured,
+            "plan": self.plan,
+            "comparison": self.comparison and self.comparison.to_dict(),
+            "confirmed": self.confirmed and asdict(self.confirmed),
+            "target": self.target,
+            "probes": self.probes,
+            "cost": asdict(self.cost),
+            "pause": self.pause,
+        }
+
+    def plot(self, path: str | os.PathLike[str]) -> None:
+        """Draw the steps, and the gain against the cost, as an SVG, PNG or PDF file.
+
+        Raises:
+            InvalidConfig: The path is invalid.
+            MissingExtra: The extra `report` is not installed.
+        """
+        check_plot(Path(path), "The path")
+        from matplotlib.figure import Figure  # noqa: PLC0415 - optional dependency
+
+        steps = self.steps[:_MAX_DRAWN_STEPS]
+        figure = Figure(figsize=(10, 4.5), layout="constrained")
+        bars, curve = figure.subplots(1, 2)
+        names = [one_line(step.name)[:30].replace("$", r"\$") for step in steps]
+        colors = ["C1" if step.advice else "C0" for step in steps]
+        rates = [100 * step.overruled for step in steps]
+        bars.barh(range(len(steps)), rates, color=colors, tick_label=names)
+        bars.invert_yaxis()
+        bars.set(xlabel="overruled outputs (%)", title="Steps (orange: protected by the plan)")
+        costs = [cost for cost, _ in self._curve]
+        curve.plot(costs, [100 * rate for _, rate in self._curve], marker="o")
+        curve.set(xlabel="cost, relative to the batch", ylabel="overruled results (%)")
+        curve.set(title="Each further vote (an estimate, not an error rate)", ylim=(0, None))
+        figure.savefig(path)
+
+    def __str__(self) -> str:
+        return "\n".join(self._lines())
+
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        printer.text(str(self))
+
+    def _lines(self) -> Iterator[str]:
+        if self.probes:
+            probes = format_count(self.probes, "probe")
+            yield f"{probes}. Total cost: {cost_text(self.cost)}. No effect has run."
+        else:
+            yield self.forecast
+        yield from self._step_lines()
+        for name, reason in self.unmeasured.items():
+            yield one_line(f"Unmeasured: {name}, because {reason.rstrip('.')}.")
+        if self.plan:
+            yield "\nAdd these arguments to the steps:"
+            yield from (one_line(f"  {name}: {line}") for name, line in self.plan.items())
+            yield ""
+            yield from self._confirmation_lines()
+        elif self.steps:
+            yield "\nNo vote with these models promises a gain."
+        if self.steps and self.confirmed is None:
+            yield "Overruled is no error rate. Errors that the models share are invisible here."
+        if self.pause:
+            yield one_line(f"The diagnosis is paused: {self.pause}")
+            yield "Repeat it to continue. No reply is paid for twice."
+
+    def _step_lines(self) -> Iterator[str]:
+        shown = [step for step in self.steps if step.followed or step.advice]
+        header = ("Step", "Rows", "Disputed", "Overruled", "Changes result", "Advice", "Cost", "")
+        if shown:
+            yield "\n" + table_text([header, *map(_cells, shown)])
+        if others := [step for step in self.steps if step not in shown]:
+            steps = format_count(len(others), "other step" if shown else "step")
+            rows = min(step.rows for step in others)
+            yield f"{steps}: at most one overruled output each, in {rows} or more rows."
+
+    def _confirmation_lines(self) -> Iterator[str]:
+        comparison = self.comparison
+        if comparison is None:
+            yield "These lines are not confirmed on other rows."
+            return
+        old, new = comparison.old.cost_per_row.usd, comparison.new.cost_per_row.usd
+        cost = f", at {new / old:.2f} times the cost" if old and new else ""
+        yield f"Tried on {format_count(comparison.rows, 'other row')}{cost}:"
+        if (rates := self.confirmed) is None:
+            yield from (f"  {sentence}" for sentence in comparison.summary())
+            if comparison.differing and comparison.basis is None:
+                names = f"{comparison.old.name} {comparison.new.name}"
+                yield f"  To label them: agentraft batch compare {names} --draw 80 --label"
+            return
+        yield f"  Right now: {_rate_text(rates.right_before)}"
+        yield f"  Right with these lines: {_rate_text(rates.right)}"
+        if rates.in_review.count:
+            yield f"  A human must read: {_rate_text(rates.in_review)}"
+            yield f"  Wrong, and read by no human: {_rate_text(rates.wrong)}"
+        gain = rates.gain
+        verdict = "A gain" if gain.low > 0 else "A loss" if gain.high < 0 else "No gain"
+        yield (
+            f"  {verdict} is confirmed: {100 * (gain.value or 0):+.0f} points of right rows "
+            f"({100 * gain.low:+.0f} to {100 * gain.high:+.0f}). Intervals are 95 %."
+        )
+        if self.target is not None:
+            reached = 1 - (rates.wrong.rate or 0)
+            outcome = "meets" if reached >= self.target else "misses"
+            yield (
+                f"  Rows that ship no wrong result unread: {reached:.0%}, which {outcome} the "
+                f"target of {self.target:.0%}."
+            )
+
+
+def _rate_text(rate: Proportion) -> str:
+    interval = f"{100 * rate.low:.0f} to {100 * rate.high:.0f}"
+    return f"{rate.count:,} of {rate.of:,} rows, {rate.rate or 0:.0%} ({interval})"
+
+
+def _cells(step: StepDiagnosis) -> tuple[object, ...]:
+    return (
+        step.name,
+        step.rows,
+        f"{step.disputed:.0%}",
+        f"{step.overruled:.0%}",
+        f"{step.harmful} of {step.followed}" if step.followed else "",
+        step.advice or "leave",
+        f"{step.added_cost:+.0%}" if step.advice else "",
+        f"in {', '.join(step.fields[:_MAX_FIELDS])}" if step.fields else "",
+    )

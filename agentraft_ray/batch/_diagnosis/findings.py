@@ -1,0 +1,228 @@
+"""Probes each step with the second model, and lets the strong model arbitrate."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
+from agentraft_ray._core.worker.output_keys import key_of
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._diagnosis.prober import Prober, Reply, Request
+from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
+from agentraft_ray.batch._diagnosis.subjects import Subject, is_same_model
+from agentraft_ray.batch._quality.answers import differing_fields
+from agentraft_ray.pipeline import Task
+
+__all__ = ["FIRST_SPOT_CHECKS", "QUIET_ROWS", "Finding", "agree", "examine"]
+
+QUIET_ROWS = 40  # The number of rows after which a step without a dispute is quiet.
+FIRST_SPOT_CHECKS = 8
+_SPOT_CHECKS = 40  # For a suspect step.
+_ROUND_ROWS = 20
+_ENOUGH_DISPUTES = 20
+_QUIET_RATE = 0.04
+_SUSPECT_RATE = 0.05
+_MIN_OVERRULED = 2  # One overruled output may be the strong model's own error.
+_MIN_FOLLOWED_SHARE = 0.3
+_MAX_UNUSABLE_SHARE = 0.25
+_Z_90 = 1.282  # The one-sided quantiles of the normal distribution.
+_Z_95 = 1.645
+
+
+class Overruled(NamedTuple):
+    """A row in which the strong model has returned another output than the step's own model."""
+
+    row: StoredRow
+    data: bytes
+
+
+@dataclass(eq=False)
+class Finding:
+    """The evidence about one step.
+
+    Attributes:
+        function: The step, with the key by which its outputs are compared.
+        second: The replies of the second model, one for each probed row.
+        strong: The replies of the strong model.
+        agreed: The rows in which the second model agrees with the stored output.
+        spot_checks: The number of those rows that the strong model has answered too.
+        overruled: The stored outputs that the strong model contradicts.
+        shared: The number of those that the second model agrees with.
+        fields: The number of overruled outputs in which each field differs.
+        followed: For some overruled outputs, whether the strong model's output changes the result.
+    """
+
+    subject: Subject
+    function: StepFunction
+    second: list[Reply] = field(default_factory=list)
+    strong: list[Reply] = field(default_factory=list)
+    agreed: list[StoredRow] = field(default_factory=list)
+    spot_checks: int = 0
+    overruled: list[Overruled] = field(default_factory=list)
+    shared: int = 0
+    fields: Counter[str] = field(default_factory=Counter)
+    followed: list[bool] = field(default_factory=list)
+
+    @property
+    def rows(self) -> int:
+        """The number of probed rows."""
+        return len(self.second)
+
+    @property
+    def disputes(self) -> int:
+        """The number of rows in which the second model disagrees or has no usable output."""
+        return self.rows - len(self.agreed)
+
+    @property
+    def shared_rate(self) -> float:
+        """The estimated share of rows in which the strong model overrules both other models."""
+        return self.shared / (self.spot_checks or 1) * len(self.agreed) / self.rows
+
+    @property
+    def overruled_rate(self) -> float:
+        """The estimated share of rows in which the strong model overrules the stored output."""
+        return (len(self.overruled) - self.shared) / self.rows + self.shared_rate
+
+    @property
+    def harmful_share(self) -> float:
+        """The share of the overruled outputs that change the result. It is 1 until it is tested."""
+        return sum(self.followed) / len(self.followed) if self.followed else 1.0
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether enough outputs are overruled to follow them."""
+        return len(self.overruled) >= _MIN_OVERRULED
+
+    @property
+    def is_harmful(self) -> bool:
+        """Whether the step is suspect, and its errors reach the result."""
+        return self.is_suspect and self.harmful_share >= _MIN_FOLLOWED_SHARE
+
+    @property
+    def _next_rows(self) -> list[StoredRow]:
+        """The rows of the next round, or none if the rate of disputes is low or known."""
+        is_round_over = self.rows % _ROUND_ROWS == 0
+        is_quiet = _wilson_bound(self.disputes, self.rows, _Z_90) < _QUIET_RATE
+        if is_round_over and (is_quiet or self.disputes >= _ENOUGH_DISPUTES):
+            return []
+        end = self.rows - self.rows % _ROUND_ROWS + _ROUND_ROWS
+        return self.subject.rows[self.rows : end]
+
+    @property
+    def _next_spot_checks(self) -> list[StoredRow]:
+        """The agreed rows that the strong model has yet to answer. Cheap models share errors."""
+        is_disputed = _wilson_bound(self.disputes, self.rows, -_Z_95) > _SUSPECT_RATE
+        count = _SPOT_CHECKS if is_disputed or self.shared else FIRST_SPOT_CHECKS
+        return self.agreed[self.spot_checks : count]
+
+
+def _wilson_bound(count: int, size: int, z: float) -> float:
+    """Return a bound of Wilson's score interval: the upper one for a positive `z`."""
+    spread = z * math.sqrt(count * (size - count) / size + z * z / 4)
+    return (count + z * z / 2 + spread) / (size + z * z)
+
+
+async def agree(function: StepFunction, first: bytes | None, second: bytes | None) -> bool:
+    """Return True if two encoded outputs would agree in a vote. None agrees with nothing."""
+    if first is None or second is None:
+        return False
+    if first == second:
+        return True
+    try:
+        (key, _), (other, _) = [await key_of(data, function, Task("")) for data in (first, second)]
+    except Exception:  # noqa: BLE001 - as in a vote, an output of the wrong type is unusable
+        return False
+    return key is not None and key == other
+
+
+async def examine(
+    prober: Prober, subjects: Sequence[Subject]
+) -> tuple[list[Finding], dict[str, str]]:
+    """Return the findings, and the reason for each step that turns out not to be measurable."""
+    findings, unmeasured = await _try_models(prober, subjects)
+    rows = [(finding, finding.subject.rows[0]) for finding in findings]
+    while rows:
+        await _arbitrate(prober, await _probe(prober, rows), is_spot_check=False)
+        rows = [(finding, row) for finding in findings for row in finding._next_rows]
+    while rows := [(finding, row) for finding in findings for row in finding._next_spot_checks]:
+        await _arbitrate(prober, rows, is_spot_check=True)
+    for finding in findings:
+        # Without the arbiter's outputs, a step would look as if it were never overruled.
+        unusable = [reply for reply in finding.strong if reply.data is None]
+        if len(unusable) > _MAX_UNUSABLE_SHARE * len(finding.strong):
+            unmeasured[finding.subject.step.name] = (
+                f"the strong model has no usable output in {len(unusable)} of "
+                f"{len(finding.strong)} rows. {unusable[0].entry.reason}"
+            ).removesuffix(". ")
+    measured = [finding for finding in findings if finding.subject.step.name not in unmeasured]
+    return measured, unmeasured
+
+
+async def _try_models(
+    prober: Prober, subjects: Sequence[Subject]
+) -> tuple[list[Finding], dict[str, str]]:
+    """Run each step once with both models, to see whether it calls the model that it is given."""
+    requests = [
+        Request(subject.rows[0], subject.position, model)
+        for subject in subjects
+        for model in subject.models
+    ]
+    client = prober.experiment.runner.client
+    unmeasured = {}
+    for request, reply in zip(requests, await prober.run(requests), strict=True):
+        name = prober.compiled.plan.name(request.step)
+        if reply.entry.status != "succeeded":
+            unmeasured[name] = f"its first probe with {request.voter} failed: {reply.entry.reason}"
+            continue
+        called = (await read_row(client, prober.table, reply.entry)).models[0]
+        if not called or not all(is_same_model(model, request.voter) for model in called):
+            unmeasured[name] = "it does not call the model in ctx.voter"
+    functions = prober.compiled.functions
+    findings = [
+        Finding(subject, replace(functions[subject.position], key=subject.key))
+        for subject in subjects
+        if subject.step.name not in unmeasured
+    ]
+    return findings, unmeasured
+
+
+async def _probe(
+    prober: Prober, rows: Sequence[tuple[Finding, StoredRow]]
+) -> list[tuple[Finding, StoredRow]]:
+    """Run the second model, and return the disputes."""
+    requests = [
+        Request(row, finding.subject.position, finding.subject.models.second)
+        for finding, row in rows
+    ]
+    disputes = []
+    for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):
+        finding.second.append(reply)
+        if await agree(finding.function, row.outputs[finding.subject.position], reply.data):
+            finding.agreed.append(row)
+        else:
+            disputes.append((finding, row))
+    return disputes
+
+
+async def _arbitrate(
+    prober: Prober, rows: Sequence[tuple[Finding, StoredRow]], *, is_spot_check: bool
+) -> None:
+    """Run the strong model, and note the stored outputs that it contradicts."""
+    requests = [
+        Request(row, finding.subject.position, finding.subject.models.strong)
+        for finding, row in rows
+    ]
+    for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):
+        finding.strong.append(reply)
+        finding.spot_checks += is_spot_check
+        stored = row.outputs[finding.subject.position]
+        if reply.data is None or await agree(finding.function, stored, reply.data):
+            continue
+        finding.overruled.append(Overruled(row, reply.data))
+        finding.shared += is_spot_check
+        function = finding.function
+        values = decode_output(stored), decode_output(reply.data)
+        names = differing_fields(*values, function.key, Task(""), function.output_type.shape)
+        finding.fields.update(filter(None, names))

@@ -1,0 +1,139 @@
+"""Tests whether an overruled output changes a row's result or its effects.
+
+The strong model's output takes the place of the stored one, and only the steps that read a changed
+value run again. A step that errs at random would make every earlier change look harmful, so such a
+step is also run with the strong model on both inputs.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from graphlib import TopologicalSorter
+
+from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._core.compiler.versions import runs_code
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.comparison import is_same_value
+from agentraft_ray.batch._diagnosis.findings import Finding, agree
+from agentraft_ray.batch._diagnosis.prober import Prober, Request
+from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
+from agentraft_ray.batch._diagnosis.subjects import can_run_alone
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline._placeholders import value_of
+
+__all__ = ["MAX_FOLLOWED", "follow"]
+
+_FIRST_FOLLOWED = 3
+MAX_FOLLOWED = 10
+
+
+@dataclass(eq=False)
+class _Change:
+    """A row with the outputs that differ from its stored ones.
+
+    Attributes:
+        is_harmful: Whether the change has reached an effect, or a step that fails or cannot run.
+    """
+
+    finding: Finding
+    row: StoredRow
+    outputs: dict[int, bytes]
+    is_harmful: bool = False
+
+
+async def follow(prober: Prober, findings: Sequence[Finding]) -> None:
+    """Set `Finding.followed`. A step whose first changes all reach the result needs no more."""
+    pipeline = prober.compiled.pipeline
+    last = len(pipeline) - 1
+    parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
+    by_step = {finding.subject.position: finding for finding in findings}
+    suspects = [finding for finding in findings if finding.is_suspect]
+    for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
+        changes = [
+            _Change(finding, row, {finding.subject.position: data})
+            for finding in suspects
+            for row, data in finding.overruled[len(finding.followed) : limit]
+        ]
+        for step in TopologicalSorter(parents).static_order():
+            reached = [change for change in changes if _is_read(prober, change, step)]
+            await _run_step(prober, step, by_step, reached)
+        for change in changes:
+            change.finding.followed.append(change.is_harmful or last in change.outputs)
+        suspects = [finding for finding in suspects if not all(finding.followed)]
+
+
+def _is_read(prober: Prober, change: _Change, step: int) -> bool:
+    """Return True if a step may read a value that has changed."""
+    plan = prober.compiled.plan
+    changed = [earlier for earlier in change.outputs if plan.depends_on(step, earlier)]
+    if change.is_harmful or not changed:
+        return False
+    declared = prober.compiled.pipeline.block[step]
+    if runs_code(declared):
+        return step not in prober.read or not prober.read[step].isdisjoint(changed)
+    assert declared._prompt is not None
+    old, new = (
+        {plan.name(earlier): decode_output(outputs[earlier]) for earlier in changed}
+        for outputs in (change.row.outputs, change.outputs)
+    )
+    try:
+        return not all(
+            is_same_value(value_of(name, Task(""), old), value_of(name, Task(""), new))
+            for name in declared._prompt.placeholders
+            if name in old or name.partition(".")[0] in old
+        )
+    except NonRetryableError:  # The new output lacks a field.
+        return True
+
+
+async def _run_step(
+    prober: Prober, step: int, findings: Mapping[int, Finding], changes: Sequence[_Change]
+) -> None:
+    """Run a step on the changed outputs, and add its output to each change if that differs."""
+    declared = prober.compiled.pipeline.block[step]
+    if not can_run_alone(declared):
+        for change in changes:
+            change.is_harmful = True
+        return
+    finding = findings.get(step)
+    function = finding.function if finding else replace(prober.compiled.functions[step], key=None)
+    replies = await prober.run(
+        [Request(change.row, step, "", change.outputs) for change in changes]
+    )
+    differing = list[tuple[_Change, bytes | None]]()
+    for change, reply in zip(changes, replies, strict=True):
+        if _list_effects(reply.entry) != _list_effects(change.row.entry, declared.name):
+            change.is_harmful = True
+        elif not await agree(function, change.row.outputs[step], reply.data):
+            differing.append((change, reply.data))
+    if finding is not None and finding.is_suspect:
+        differing = await _without_noise(prober, finding, differing)
+    for change, data in differing:
+        if data is None:
+            change.is_harmful = True
+        else:
+            change.outputs[step] = data
+
+
+async def _without_noise(
+    prober: Prober, finding: Finding, differing: Sequence[tuple[_Change, bytes | None]]
+) -> list[tuple[_Change, bytes | None]]:
+    """Return the changes after which the strong model also returns another output."""
+    step = finding.subject.position
+    strong = finding.subject.models.strong
+    before = await prober.run([Request(change.row, step, strong) for change, _ in differing])
+    after = await prober.run(
+        [Request(change.row, step, strong, change.outputs) for change, _ in differing]
+    )
+    return [
+        outcome
+        for outcome, old, new in zip(differing, before, after, strict=True)
+        if not await agree(finding.function, old.data, new.data)
+    ]
+
+
+def _list_effects(entry: Entry, step: str | None = None) -> list[tuple[str, str]]:
+    effects = (effect for effect in entry.effects if step in (None, effect.step))
+    return sorted(
+        (effect.name, effect.arguments) for effect in effects if effect.status != "failed"
+    )

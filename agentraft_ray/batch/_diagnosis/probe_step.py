@@ -1,0 +1,93 @@
+"""The step that a worker runs for each probe. It calls one step of the diagnosed pipeline.
+
+All probes share this one step, so that they are the rows of one experiment, with one budget. Its
+own context is changed instead of copied, because `current_step` and the meter refer to it.
+"""
+
+import inspect
+from collections.abc import Awaitable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from agentraft_ray._core.log.outputs import AncestorOutputs, output_types
+from agentraft_ray._core.protocol.data.plan import Plan, PlanSpec, plan_of
+from agentraft_ray._core.worker.running_step import RunningStep
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.errors import OutputMismatch, OutputRejected
+from agentraft_ray.pipeline import Pipeline, Step, StepContext
+from agentraft_ray.verifier.callable import CallableVerifier
+
+__all__ = ["NO_CHECK", "build_probe_pipeline"]
+
+
+def _passes(output: object) -> bool:  # noqa: ARG001 - a check receives its arguments by name
+    return True
+
+
+NO_CHECK = CallableVerifier(_passes, "probe", blocking=True)
+"""The verifier of probes. A vote also compares its samples before any of them is verified."""
+
+
+@dataclass
+class _GivenOutputs:
+    """The `CommittedOutputs` of a probe, which note the steps whose outputs are read."""
+
+    plan: Plan
+    pipeline: Pipeline
+    outputs: Mapping[int, bytes]
+    read: set[int] = field(default_factory=set)
+
+    def value(self, step: int) -> Any:
+        self.read.add(step)
+        return self.decode(step, self.outputs[step])
+
+    def decode(self, step: int, data: bytes) -> Any:
+        return decode_output(data, output_types(self.pipeline)[step])
+
+
+def build_probe_pipeline(pipeline: Pipeline, spec: PlanSpec, protected: Pipeline) -> Pipeline:
+    """Return the pipeline whose runs are the probes of `pipeline`.
+
+    Its output has the keys `data` (the encoded output, or None if the reply is unusable) and `read`
+    (the positions of the steps whose outputs were read).
+
+    Args:
+        pipeline: The diagnosed pipeline.
+        spec: Its plan.
+        protected: The pipeline with all models as voters, so that self-hosted models are served.
+    """
+
+    # The function is synchronous, so that it can call both kinds of step.
+    def probe(ctx: StepContext) -> Any:
+        scope = cast("RunningStep", ctx.host).replay.experiment
+        assert scope is not None
+        assert scope.probe is not None
+        position = scope.probe.step
+        step = pipeline.block[position]
+        given = _GivenOutputs(plan_of(spec), pipeline, dict(scope.probe.outputs))
+        ctx.outputs = AncestorOutputs(given, position, {})
+        ctx.step_name = step.name
+        if scope.probe.voter:
+            ctx.voter = scope.probe.voter
+            ctx.voters = protected.block[position]._stages
+        elif step._stages:
+            ctx.voter = step._stages[0][0]
+            ctx.voters = step._stages
+
+        async def finish(output: Any) -> dict[str, Any]:
+            try:
+                value = await output if inspect.isawaitable(output) else output
+                data = output_types(pipeline)[position].encode(
+                    value, "typed" if step._prompt else None
+                )
+            except OutputRejected, OutputMismatch:
+                data = None
+            return {"data": data, "read": sorted(given.read)}
+
+        result: Awaitable[dict[str, Any]] = finish(step(ctx))
+        return result
+
+    timeouts = [step.timeout_s for step in pipeline.block if step.timeout_s]
+    timeout_s = max(timeouts) if len(timeouts) == len(pipeline.block) else None
+    only = Step("probe", probe, max_retries=0, timeout_s=timeout_s, children=[protected])
+    return Pipeline([only], f"{pipeline.name} probes", on_undecided="fail")

@@ -1,0 +1,145 @@
+"""Runs probes as the rows of an experiment, which stores each reply and never starts an effect."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._batch_table.table import CHUNK_ROWS, BatchTable
+from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
+from agentraft_ray._core.compiler.versions import runs_code
+from agentraft_ray._core.protocol.data.values import ExperimentScope, Probe
+from agentraft_ray._core.worker.journal.experiments import unconfirmed_tool
+from agentraft_ray._util.identity import SHARED_KEY_CHARS, digest_of_parts
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
+from agentraft_ray.batch._quality.experiment import BatchExperiment
+from agentraft_ray.batch._reading.input import InputRow
+from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.batch._rows.outcomes import read_output
+
+__all__ = ["Prober", "ProbesPaused", "Reply", "Request"]
+
+_KEY_CHARS = 24
+
+
+class ProbesPaused(Exception):
+    """A budget or an outage has stopped the probes. The message is the reason."""
+
+
+class Request(NamedTuple):
+    """One execution of a step in a stored row.
+
+    Attributes:
+        voter: The model, or "" for the step's own model.
+        changed: The encoded outputs that replace the stored outputs, by position.
+    """
+
+    row: StoredRow
+    step: int
+    voter: str = ""
+    changed: Mapping[int, bytes] = {}
+
+
+class Reply(NamedTuple):
+    """The outcome of a `Request`.
+
+    Attributes:
+        entry: The probe's row, with its cost, its imitated effects and any error.
+        data: The encoded output, or None if there is no usable one.
+        read: The positions of the steps whose outputs the step has read.
+    """
+
+    entry: Entry
+    data: bytes | None = None
+    read: Sequence[int] = ()
+
+
+@dataclass
+class Prober:
+    """The runner of one diagnosis's probes. An equal request is never run twice.
+
+    Attributes:
+        experiment: The source of the rules for tools and effects.
+        drive: Runs rows of `table`.
+        read: For each probed step, the steps whose outputs it has read in any row.
+    """
+
+    experiment: BatchExperiment
+    table: BatchTable
+    drive: Callable[[BatchTable, AsyncIterator[list[InputRow]]], Awaitable[BatchStatus]]
+    read: dict[int, set[int]] = field(default_factory=dict)
+    _scopes: dict[StoredRow, ExperimentScope] = field(default_factory=dict)
+
+    @property
+    def compiled(self) -> CompiledPipeline:
+        """The diagnosed pipeline."""
+        return self.experiment.runner.compiled
+
+    async def run(self, requests: Sequence[Request]) -> list[Reply]:
+        """Return the reply to each request.
+
+        Raises:
+            ProbesPaused: Some probes could not end.
+            InvalidConfig: A step has called a tool that is not confirmed.
+        """
+        rows = [await self._build_row(request) for request in requests]
+        entries = await self._read_ended(rows)
+        if missing := list({row.key: row for row in rows if row.key not in entries}.values()):
+
+            async def chunks() -> AsyncIterator[list[InputRow]]:
+                for start in range(0, len(missing), CHUNK_ROWS):
+                    yield missing[start : start + CHUNK_ROWS]
+
+            status = await self.drive(self.table, chunks())
+            entries = await self._read_ended(rows)
+            if any(row.key not in entries for row in rows):
+                raise ProbesPaused(status.reason or "Some probes wait for a service.")
+        if tools := {unconfirmed_tool(entry.reason) or "" for entry in entries.values()} - {""}:
+            self.experiment.confirm_tools(tools)
+            self._scopes.clear()
+            return await self.run(requests)  # The allowed tools are part of a probe's key.
+        replies = [await self._read_reply(entries[row.key]) for row in rows]
+        for request, reply in zip(requests, replies, strict=True):
+            if request.voter and reply.data is not None:
+                self.read.setdefault(request.step, set()).update(reply.read)
+        return replies
+
+    async def _build_row(self, request: Request) -> InputRow:
+        row = request.row
+        if row not in self._scopes:
+            self._scopes[row] = await self.experiment.build_scope(row.entry)
+        scope = self._scopes[row]
+        outputs = {**row.outputs, **request.changed}
+        ancestors = sorted(self.compiled.plan.ancestors(request.step))
+        given = tuple((step, outputs[step]) for step in ancestors)
+        probe = Probe(request.step, request.voter, given)
+        tools = scope.read_only if runs_code(self.compiled.pipeline.block[request.step]) else ()
+        content = digest_of_parts(row.entry.content, msgpack.encode((probe, tools)))
+        # The erasure of a row finds its probes by the start of their keys.
+        key = (row.entry.key[:SHARED_KEY_CHARS] + content.hex())[:_KEY_CHARS]
+        task = replace(row.task, experiment=replace(scope, probe=probe))
+        return InputRow(key, key, content[: len(row.entry.content)], task)
+
+    async def _read_ended(self, rows: Sequence[InputRow]) -> dict[str, Entry]:
+        """Return the probes that have ended, or that wait for a human's answer, by key."""
+        ended = {}
+        for start in range(0, len(rows), CHUNK_ROWS):
+            keys = [row.key for row in rows[start : start + CHUNK_ROWS]]
+            positions = await self.table.find_positions(keys)
+            for entry in await self.table.entries([*positions.values()]):
+                if entry.has_ended or entry.is_invalid:
+                    ended[entry.key] = entry
+        return ended
+
+    async def _read_reply(self, entry: Entry) -> Reply:
+        if entry.status != "succeeded":
+            return Reply(entry)
+        client = self.experiment.runner.client
+        output = entry.output
+        if output is None:  # A large output is only in the log.
+            output = await read_output(client, await client.logs.fold(self.table.run_id(entry)))
+        return Reply(entry, **decode_output(output))

@@ -1,0 +1,116 @@
+"""The rows that a diagnosis probes, with the stored output, cost and models of each step."""
+
+import contextlib
+import heapq
+from collections import defaultdict
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._batch_table.table import BatchTable
+from agentraft_ray._core.protocol.data.records import CallRecorded, StepCommitted
+from agentraft_ray._core.protocol.data.values import TaskRecord
+from agentraft_ray._util.identity import digest
+from agentraft_ray.batch._quality.own_outputs import is_untouched
+from agentraft_ray.client import Client
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row"]
+
+MIN_ROWS = 20
+MAX_ROWS = 120
+
+
+@dataclass(frozen=True, eq=False)
+class StoredRow:
+    """A row that has succeeded. The mappings are by the position of a step.
+
+    Attributes:
+        outputs: The encoded outputs.
+        costs: The cost of each committed attempt, without its verdict.
+        models: The names of the models in the steps' recorded calls.
+        parents: The steps that have started a child run or a checked node.
+    """
+
+    entry: Entry
+    task: TaskRecord
+    outputs: dict[int, bytes]
+    costs: dict[int, Cost]
+    models: dict[int, set[str]]
+    parents: set[int]
+
+
+@dataclass(frozen=True)
+class RowSample:
+    """The rows that choose the protections.
+
+    Attributes:
+        rows: The drawn rows that can be probed, in a random order.
+        keys: The keys of all drawn rows. They include failed rows, because a confirmation on the
+            remaining rows would otherwise see too many failures.
+        others: The number of ended rows that were not drawn.
+    """
+
+    rows: list[StoredRow]
+    keys: frozenset[str]
+    others: int
+
+
+async def draw_rows(
+    client: Client, table: BatchTable, version: str, *, confirms: bool
+) -> RowSample:
+    """Draw the same random rows in every call. If `confirms`, at least half of the rows remain.
+
+    Raises:
+        InvalidConfig: Too few of them have succeeded with this version of the pipeline.
+    """
+    ended = 0
+    drawn = list[Entry]()
+    async for chunk in table.scan(("succeeded", "failed", "waiting")):
+        entries = [entry for entry in chunk if entry.has_ended and not entry.is_gone]
+        ended += len(entries)
+        drawn = heapq.nsmallest(MAX_ROWS, drawn + entries, key=_rank)
+    drawn = drawn[: ended // 2 if confirms else ended]
+    rows = []
+    for entry in drawn:
+        is_current = entry.version == version and not entry.input_changed
+        if entry.status == "succeeded" and is_current and is_untouched(entry):
+            with contextlib.suppress(RunExpired, RunNotFound):
+                rows.append(await read_row(client, table, entry))
+    if len(rows) < MIN_ROWS:
+        reserved = " The other half is for the confirmation, which sample=0 (--sample 0) omits."
+        raise InvalidConfig(
+            f"A diagnosis needs at least {MIN_ROWS} rows that have succeeded with the present "
+            f"pipeline and without a human's decision, got {len(rows)} among {len(drawn)} drawn "
+            f"rows of batch {table.name!r}.{reserved if confirms else ''} Run more rows, or retry "
+            "the stale ones."
+        )
+    return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
+
+
+def _rank(entry: Entry) -> bytes:
+    return digest((entry.id or entry.key).encode(errors="replace"))
+
+
+async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow:
+    """Read the log of a row or of a probe. Raises RunExpired and RunNotFound."""
+    run_id = table.run_id(entry)
+    if (task := (await client.logs.tasks([run_id])).get(run_id)) is None:
+        raise RunNotFound(f"The run {run_id} is no longer stored.", run_id=run_id)
+    task = replace(entry.relocate_files(task), is_graded=False)
+    row = StoredRow(entry, task, {}, {}, defaultdict(set), set())
+    async for state, record in client.logs.replay(run_id):
+        match record:
+            case StepCommitted(certificate=verdict):
+                data = await payload_data(client.logs, run_id, record.output, state.index)
+                if row.outputs.get(verdict.step) != data:  # Otherwise only a new check has run.
+                    row.outputs[verdict.step] = data
+                    row.costs[verdict.step] = record.cost.less(verdict.cost or FREE)
+            case CallRecorded(kind="run"):
+                row.parents.add(record.step)
+            case CallRecorded(details=details) if details and details.kind == "model":
+                row.models[record.step].add(details.name)
+    return row

@@ -1,0 +1,249 @@
+"""The steps that a diagnosis can probe, and the votes that can protect them."""
+
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Literal, NamedTuple, cast
+
+from agentraft_ray import keys
+from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
+from agentraft_ray._providers import base_url_in
+from agentraft_ray._providers.prices import usd_of
+from agentraft_ray._providers.prompt_request import RequestMaker
+from agentraft_ray._providers.registry import split_model
+from agentraft_ray._providers.responses import ModelUsage
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.content import fields_of, leaves
+from agentraft_ray._values.shapes import Shape
+from agentraft_ray.batch._diagnosis.stored_rows import MIN_ROWS, StoredRow
+from agentraft_ray.batch._quality.answers import is_free_text
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Pipeline, Step, Vote
+from agentraft_ray.pipeline._prompt import may_abstain
+from agentraft_ray.pipeline._step import ray_options_of
+
+__all__ = [
+    "Models",
+    "Protection",
+    "Subject",
+    "can_run_alone",
+    "find_subjects",
+    "is_same_model",
+    "protect",
+]
+
+type Protection = Literal["escalate", "strong", "review"]
+
+
+class Models(NamedTuple):
+    """The model that probes each step, and the model that decides the disputes."""
+
+    second: str
+    strong: str
+
+
+class Prices(NamedTuple):
+    """The mean cost of one execution of a step with each model, in US dollars."""
+
+    own: float
+    second: float
+    strong: float
+
+
+@dataclass(frozen=True, eq=False)
+class Subject:
+    """A step whose model can be replaced.
+
+    Attributes:
+        own: The name of the step's model.
+        rows: The rows in which the step has called that model.
+        texts: The fields of the output that hold free text, and are not compared.
+        prices: The forecast from the tokens of the stored rows.
+    """
+
+    position: int
+    step: Step
+    own: str
+    models: Models
+    rows: list[StoredRow]
+    texts: tuple[str, ...]
+    prices: Prices
+
+    @property
+    def key(self) -> keys.Key | None:
+        """The `Vote.key` by which the step's outputs are compared."""
+        return keys.fields(**dict.fromkeys(self.texts)) if self.texts else None
+
+    def stages(self, protection: Protection) -> list[list[str]]:
+        """Return the voters of a protection."""
+        second, strong = self.models
+        match protection:
+            case "escalate":
+                return [[self.own, second], [strong]]
+            case "strong":  # Stages replace retries, so a check needs a second stage.
+                return [[strong], [strong]] if self.step.verifier else [[strong]]
+            case "review":
+                return [[self.own, strong]]
+
+    def protected(self, protection: Protection) -> Step:
+        """Return the step with the vote of a protection."""
+        vote = Vote(self.stages(protection), key=self.key)
+        return replace(self.step, vote=vote, max_retries=None)
+
+    def line(self, protection: Protection) -> str:
+        """Return the source code of `protected`, as arguments of `Step`."""
+        ignored = ", ".join(f"{name}=None" for name in self.texts)
+        if not all(map(str.isidentifier, self.texts)):
+            ignored = f"**{dict.fromkeys(self.texts)}"
+        key = f", key=keys.fields({ignored})" if self.texts else ""
+        retries = ", max_retries=None" if self.step.max_retries else ""
+        return f"vote=Vote({self.stages(protection)}{key}){retries}"
+
+
+def protect(pipeline: Pipeline, plan: Mapping[Subject, Protection]) -> Pipeline:
+    """Return the pipeline with the votes of a plan."""
+    steps = list(pipeline.block)
+    for subject, protection in plan.items():
+        steps[subject.position] = subject.protected(protection)
+    return Pipeline(steps, pipeline.name, on_undecided=pipeline.on_undecided)
+
+
+def is_same_model(first: str, second: str) -> bool:
+    """Return True if two names mean one model. An agent's recorded calls omit the provider."""
+    (provider, name), (other_provider, other_name) = split_model(first), split_model(second)
+    return name == other_name and (provider == other_provider or not (provider and other_provider))
+
+
+def can_run_alone(step: Step) -> bool:
+    """Return True if a probe can call a step's function in an ordinary worker."""
+    return not (step.isolate or ray_options_of(step) or step._nodes or step._first_stages)
+
+
+def find_subjects(
+    compiled: CompiledPipeline, rows: Sequence[StoredRow], models: Models
+) -> tuple[list[Subject], dict[str, str]]:
+    """Return the steps that can be probed, and the reason for each other step or field.
+
+    Raises:
+        InvalidConfig: No step can be probed, or a model is invalid or has no price.
+    """
+    if is_same_model(*models) or any(map(may_abstain, models)):
+        raise InvalidConfig(
+            f"second and strong must be two different models that generate text, got "
+            f"{models.second!r} and {models.strong!r}. A model repeats its own mistakes."
+        )
+    if compiled.pipeline.repeats > 1:
+        raise InvalidConfig(
+            "A diagnosed pipeline must list its steps, got Pipeline.repeat, whose copies cannot "
+            "have different votes."
+        )
+    subjects = []
+    unmeasured = {}
+    for position, step in enumerate(compiled.pipeline.block):
+        called = [row for row in rows if row.models.get(position)]
+        texts, has_other_values = _find_texts(
+            compiled.output_types[position].shape, position, called
+        )
+        reason = _find_obstacle(compiled, position, rows) or _check_calls(position, called, models)
+        if reason or not has_other_values:
+            unmeasured[step.name] = reason or "its output is free text, which no vote can compare"
+            continue
+        [own] = called[0].models[position]
+        prices = _forecast_prices(compiled, position, called, (own, *models))
+        subject = Subject(position, step, own, models, called, texts, prices)
+        subject.protected("escalate")  # A prompt rejects models that its servers cannot call.
+        subjects.append(subject)
+        unmeasured |= {f"{step.name}.{name}": "it is free text" for name in texts}
+    if not subjects:
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in unmeasured.items())
+        raise InvalidConfig(
+            f"A diagnosis needs a step whose model can be replaced, got none ({reasons:.1000})."
+        )
+    return subjects, unmeasured
+
+
+def _find_obstacle(compiled: CompiledPipeline, position: int, rows: Sequence[StoredRow]) -> str:
+    """Return why a step cannot receive a vote, or ""."""
+    steps = compiled.pipeline.block
+    step = steps[position]
+    if any(effect.step == step.name for row in rows for effect in row.entry.effects):
+        return "it has effects"
+    if step._nodes or any(position in row.parents for row in rows):
+        return "it runs checked nodes or child runs"
+    if step.vote is not None:
+        return "it already has a vote or a list of models"
+    if not can_run_alone(step):
+        return "it needs a worker of its own"
+    if step._prompt and "candidates" in step._prompt.settings:
+        return "it draws candidates, which exclude a vote"
+    if any(steps[later]._bound for later in (position, *compiled.plan.descendants(position))):
+        return "a vote would void an error bound"
+    return ""
+
+
+def _check_calls(position: int, rows: Sequence[StoredRow], models: Models) -> str:
+    """Return why a step's recorded calls allow no comparison with other models, or ""."""
+    names = {name for row in rows for name in row.models[position]}
+    if not names:
+        return "it has no recorded call of a model"
+    if len(names) > 1:
+        return "it calls several models"
+    if len(rows) < MIN_ROWS:
+        return f"it has called its model in fewer than {MIN_ROWS} of the drawn rows"
+    [own] = names
+    for role, model in models._asdict().items():
+        if is_same_model(own, model):
+            return f"the {role} model must differ from its own model, {own}"
+    return ""
+
+
+def _find_texts(
+    shape: Shape, position: int, rows: Sequence[StoredRow]
+) -> tuple[tuple[str, ...], bool]:
+    """Return the fields that hold free text in most rows, and whether any other value remains."""
+    classes = shape.class_fields()
+    present = Counter[str]()
+    with_text = Counter[str]()
+    for row in rows:
+        output = decode_output(row.outputs[position])
+        fields = output if isinstance(output, Mapping) else fields_of(output)
+        for name, value in (fields or {"": output}).items():
+            present[str(name)] += 1
+            has_text = any(is_free_text(leaf) for _, leaf in leaves(value))
+            with_text[str(name)] += has_text and name not in classes
+    texts = tuple(name for name, count in present.items() if 2 * with_text[name] > count)
+    return texts, "" not in texts and len(texts) < len(present)
+
+
+def _forecast_prices(
+    compiled: CompiledPipeline, position: int, rows: Sequence[StoredRow], names: Sequence[str]
+) -> Prices:
+    """Return the cost of each model for the step's usual tokens, or raise InvalidConfig."""
+    costs = [row.costs[position] for row in rows]
+    tokens = round(fmean(cost.tokens for cost in costs))
+    tokens_in = round(fmean(cost.input_tokens for cost in costs)) or tokens
+    prompt = compiled.pipeline.block[position]._prompt
+
+    def price(model: str) -> float | None:
+        provider, name = split_model(model)
+        url = None
+        if prompt is not None:
+            config = cast("RequestMaker", prompt.request_maker).config_of(model)
+            url = config.base_url or base_url_in(provider, os.environ)
+        usage = ModelUsage(provider, name, tokens_in or 1, tokens - tokens_in, base_url=url)
+        return usd_of(usage, compiled.prices)
+
+    own, *others = names
+    is_priced = all(cost.usd is not None for cost in costs)
+    found = [fmean(cost.usd_at_least for cost in costs) if is_priced else price(own)]
+    found += map(price, others)
+    if None in found:
+        model = names[found.index(None)]
+        raise InvalidConfig(
+            f"A diagnosis needs the price of each model, got none for {model!r}. Pass "
+            f"wrap(prices={{{model!r}: Price(input=..., output=...)}}), or use --price. For a "
+            "model that you host, any prices with the right ratio will do."
+        )
+    return Prices(*(usd or 0.0 for usd in found))
