@@ -247,6 +247,9 @@ SUITES = Suite(
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
         "versions": _VERSIONS,
+        "diagnose": Entry(
+            "diagnose.command:main", "Does a diagnosis protect the right steps?", ("bench",)
+        ),
         "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),
         "consensus": Entry(
             "consensus.command:main",
