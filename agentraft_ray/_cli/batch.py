@@ -379,6 +379,7 @@ Exit codes:
 @click.argument("name")
 @click.option("--second", required=True, metavar="MODEL", help="Another cheap model.")
 @click.option("--strong", required=True, metavar="MODEL", help="The model that decides disputes.")
+@click.option("--judge", metavar="MODULE:NAME", help="A verifier for prompts with free text.")
 @click.option(
     "--target",
     type=click.FloatRange(0, 1, min_open=True, max_open=True),
@@ -418,6 +419,7 @@ def diagnose(
     name: str,
     second: str,
     strong: str,
+    judge: str | None,
     target: float | None,
     sample: int,
     report: Path | None,
@@ -438,8 +440,11 @@ def diagnose(
       agentraft batch diagnose november --second openai:MODEL --strong anthropic:MODEL \\
           --budget usd=2 --report diagnosis.svg
     """  # noqa: D301
+    from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
+
     if report:
         check_plot(report, "--report")
+    add_project_to_path()
     job = BatchCommandRun(
         name, prompt=None, output=None, overwrite=False, columns=(), allow=(), **options
     )
@@ -447,6 +452,7 @@ def diagnose(
         pipeline,
         second=second,
         strong=strong,
+        judge=verifier_at(judge) if judge else None,
         target=target,
         sample=sample,
         read_only=read_only,

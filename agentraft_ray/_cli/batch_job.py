@@ -162,7 +162,6 @@ class BatchCommandRun:
 
     def diagnose(self, pipeline: str, **options: Any) -> Diagnosis:
         """Print the forecast of a diagnosis, and then run it unless this is a dry run."""
-        add_project_to_path()
         with self._running(pipeline) as coordinator:
             batch = coordinator.batch(name=self._name)
             batch.aio.shows_progress = False

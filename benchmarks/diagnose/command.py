@@ -178,9 +178,10 @@ def _check_plans(outcomes: _Outcomes) -> Iterator[str]:
     for (mix, length), found in outcomes.items():
         plan, strong = found[_PLAN], found[_STRONG]
         if mix == "checkable" and (plan.right < strong.right - 0.03 or plan.usd > 0.3 * strong.usd):
+            gap = f"{100 * (plan.right - strong.right):+.1f} at {plan.usd / strong.usd:.2f}"
             yield (
-                f"at {length} steps, the plan must be within 3 points of the strong model at 0.3 of "
-                f"its cost, got {100 * (plan.right - strong.right):+.1f} at {plan.usd / strong.usd:.2f}"
+                f"at {length} steps, the plan must be within 3 points of the strong model at 0.3 "
+                f"of its cost, got {gap}"
             )
 
 

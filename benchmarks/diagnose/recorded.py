@@ -99,7 +99,7 @@ class RecordedChain:
     def draw(
         cls, families: Mapping[str, list[Question]], mix: str, length: int, seed: int
     ) -> RecordedChain:
-        """Return a chain in which five steps have one hard, one middling and three easy families."""
+        """Return a chain with a hard, a middling and three easy families in each five steps."""
         chance = random.Random(seed)
         hard, middling = MIXES[mix]
         halves = []

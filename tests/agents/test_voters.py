@@ -1,5 +1,6 @@
 """Tests that `llm` and the adapters call the model of each voter."""
 
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -14,7 +15,7 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from strands.models.openai import OpenAIModel
 
-from agentraft_ray import Pipeline, Step, Task, Vote, agents, keys, llm, wrap
+from agentraft_ray import Pipeline, Price, Step, Task, Vote, agents, keys, llm, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
@@ -89,3 +90,18 @@ async def test_voter_of_another_provider_is_not_ignored(
 def test_llm_checks_its_models_before_any_run(voters: Any) -> None:
     with pytest.raises(InvalidConfig, match="must be"):
         Step("count", llm("{goal}", api_key="key"), vote=voters and Vote(voters=voters))
+
+
+@pytest.mark.parametrize("kind", ["pydantic_ai", "openai_agents", "langgraph", "strands"])
+async def test_diagnosis_replaces_the_model_of_an_agent(
+    kind: str, client: AsyncOpenAI, called: list[str]
+) -> None:
+    prices = {"own": Price(1, 1), "a": Price(1, 1), "y": Price(9, 9)}
+    step = Step("count", step_of(kind, client))
+    async with wrap(step, store="memory", prices=prices) as coordinator:
+        rows = [{"id": number} for number in range(20)]
+        batch = coordinator.batch(rows, name="counts", id_column="id", goal="Count").aio
+        await batch.run()
+        found = await batch.diagnose(second="openai:a", strong="openai:y", sample=0)
+    assert (found.plan, found.unmeasured) == ({"count": "vote=Vote([['openai:y']])"}, {})
+    assert Counter(called) == {"own": 20, "a": 20, "y": 20}

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray._util.intervals import Proportion
@@ -24,29 +24,29 @@ _MAX_DRAWN_STEPS = 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepDiagnosis:
-    """The measurements of one step.
+    """The measurements of one step. For free text, the judge takes the place of both models.
 
     Attributes:
         name: The name of the step.
         rows: The number of rows that the second model has answered.
         disputed: The share of those rows in which it disagrees with the stored output.
         overruled: The estimated share in which the strong model disagrees with it.
-        followed: The number of overruled outputs that were replaced and followed. It is 0 if at
-            most one output was overruled.
+        followed: The number of overruled outputs that were replaced and followed. It is 0 for
+            free text, and if at most one output was overruled.
         harmful: The number of those that change the row's result or its effects.
         fields: The fields of a record that were overruled, most frequent first.
-        advice: "escalate", "strong", "review", or None to leave the step as it is.
-        added_cost: The estimated cost of the advice, as a share of the measured steps' cost.
+        advice: "escalate", "strong", "review", "judge", or None to leave the step as it is.
+        added_cost: The estimated cost of the advice, as a share of a row's cost.
     """
 
     name: str
     rows: int
     disputed: float
     overruled: float
-    followed: int
-    harmful: int
-    fields: tuple[str, ...]
-    advice: Protection | None
+    followed: int = 0
+    harmful: int = 0
+    fields: tuple[str, ...] = ()
+    advice: Protection | Literal["judge"] | None
     added_cost: float
 
 
@@ -67,7 +67,7 @@ class Diagnosis:
         confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
             the proportions `right_before`, `right`, `wrong` and `in_review`, and the `gain`.
         target: The `target` of the call.
-        probes: The number of times that a step has run alone.
+        probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
         pause: The reason why the diagnosis has stopped before its end, or "".
     """
@@ -147,7 +147,8 @@ class Diagnosis:
             yield ""
             yield from self._confirmation_lines()
         elif self.steps:
-            yield "\nNo vote with these models promises a gain."
+            goal = "" if self.target is None else " The target was not tested."
+            yield f"\nNo protection promises a gain with these models.{goal}"
         if self.steps and self.confirmed is None:
             yield "Overruled is no error rate. Errors that the models share are invisible here."
         if self.pause:

@@ -15,7 +15,15 @@ from agentraft_ray.batch._diagnosis.subjects import Subject, is_same_model
 from agentraft_ray.batch._quality.answers import differing_fields
 from agentraft_ray.pipeline import Task
 
-__all__ = ["FIRST_SPOT_CHECKS", "QUIET_ROWS", "Finding", "agree", "examine"]
+__all__ = [
+    "FIRST_SPOT_CHECKS",
+    "MIN_OVERRULED",
+    "QUIET_ROWS",
+    "Finding",
+    "agree",
+    "examine",
+    "explain_unusable",
+]
 
 QUIET_ROWS = 40  # The number of rows after which a step without a dispute is quiet.
 FIRST_SPOT_CHECKS = 8
@@ -24,7 +32,7 @@ _ROUND_ROWS = 20
 _ENOUGH_DISPUTES = 20
 _QUIET_RATE = 0.04
 _SUSPECT_RATE = 0.05
-_MIN_OVERRULED = 2  # One overruled output may be the strong model's own error.
+MIN_OVERRULED = 2  # One overruled output may be the strong model's own error.
 _MIN_FOLLOWED_SHARE = 0.3
 _MAX_UNUSABLE_SHARE = 0.25
 _Z_90 = 1.282  # The one-sided quantiles of the normal distribution.
@@ -93,7 +101,7 @@ class Finding:
     @property
     def is_suspect(self) -> bool:
         """Whether enough outputs are overruled to follow them."""
-        return len(self.overruled) >= _MIN_OVERRULED
+        return len(self.overruled) >= MIN_OVERRULED
 
     @property
     def is_harmful(self) -> bool:
@@ -149,15 +157,22 @@ async def examine(
     while rows := [(finding, row) for finding in findings for row in finding._next_spot_checks]:
         await _arbitrate(prober, rows, is_spot_check=True)
     for finding in findings:
-        # Without the arbiter's outputs, a step would look as if it were never overruled.
         unusable = [reply for reply in finding.strong if reply.data is None]
-        if len(unusable) > _MAX_UNUSABLE_SHARE * len(finding.strong):
-            unmeasured[finding.subject.step.name] = (
-                f"the strong model has no usable output in {len(unusable)} of "
-                f"{len(finding.strong)} rows. {unusable[0].entry.reason}"
-            ).removesuffix(". ")
+        problem = "the strong model has no usable output"
+        if reason := explain_unusable(problem, unusable, len(finding.strong)):
+            unmeasured[finding.subject.step.name] = reason
     measured = [finding for finding in findings if finding.subject.step.name not in unmeasured]
     return measured, unmeasured
+
+
+def explain_unusable(problem: str, unusable: Sequence[Reply], total: int) -> str:
+    """Return the reason why a step is unmeasured if too many replies are unusable, or "".
+
+    The step would otherwise look as if it were never overruled.
+    """
+    if len(unusable) <= _MAX_UNUSABLE_SHARE * total:
+        return ""
+    return f"{problem} in {len(unusable)} of {total} rows. {unusable[0].entry.reason}".rstrip(". ")
 
 
 async def _try_models(

@@ -2,7 +2,7 @@
 
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -11,24 +11,20 @@ from msgspec import structs
 from agentraft_ray._batch_table.head import Head
 from agentraft_ray._batch_table.settings import validate_settings
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray._util.display import format_count, in_notebook, price_text
+from agentraft_ray._util.display import in_notebook
 from agentraft_ray._util.identity import digest_of_parts, experiment_prefix, is_experiment
 from agentraft_ray._util.terminal import stderr_is_terminal
 from agentraft_ray.batch._context import BatchContext
-from agentraft_ray.batch._diagnosis.choice import (
-    Plan,
-    add_reviews,
-    choose_votes,
-    list_plans,
-    score_plan,
-    score_step,
-)
+from agentraft_ray.batch._diagnosis.choice import Plan, add_reviews, choose_votes
 from agentraft_ray.batch._diagnosis.confirmation import grade_confirmation
-from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis, StepDiagnosis
-from agentraft_ray.batch._diagnosis.findings import FIRST_SPOT_CHECKS, QUIET_ROWS, Finding, examine
+from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis
+from agentraft_ray.batch._diagnosis.findings import Finding, examine
 from agentraft_ray.batch._diagnosis.following import follow
+from agentraft_ray.batch._diagnosis.forecast import describe_forecast
+from agentraft_ray.batch._diagnosis.judging import Judged, judge_steps, with_judge
 from agentraft_ray.batch._diagnosis.probe_step import NO_CHECK, build_probe_pipeline
 from agentraft_ray.batch._diagnosis.prober import Prober, ProbesPaused
+from agentraft_ray.batch._diagnosis.ranking import with_plan
 from agentraft_ray.batch._diagnosis.stored_rows import RowSample, draw_rows
 from agentraft_ray.batch._diagnosis.subjects import Models, Subject, find_subjects, protect
 from agentraft_ray.batch._quality.comparer import compare_batches
@@ -41,7 +37,9 @@ from agentraft_ray.batch._running.commands import wrap_pipeline
 from agentraft_ray.batch._running.experiments import drive_experiment
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Budget
-from agentraft_ray.taxonomy import FREE, Cost, CostView
+from agentraft_ray.pipeline import Step
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.verifier._base import Verifier
 
 __all__ = ["BatchDiagnosis"]
 
@@ -52,6 +50,7 @@ class BatchDiagnosis:
 
     context: BatchContext
     models: Models
+    judge: Verifier | None
     target: float | None
     sample: int
     budget: Budget | None
@@ -59,46 +58,46 @@ class BatchDiagnosis:
     confirm: bool | Confirm
     dry_run: bool
     progress: Callable[[BatchStatus], None] | None
+    _table: BatchTable = field(init=False)
+    _drawn: RowSample = field(init=False)
+    _findings: list[Finding] = field(default_factory=list, init=False)
+    _judged: list[Judged] = field(default_factory=list, init=False)
+    _probes: int = field(default=0, init=False)
     _spent: Cost = field(default=FREE, init=False)
 
     async def run(self, table: BatchTable) -> Diagnosis:
         """Start or continue the diagnosis of a batch."""
         coordinator = self.context.require_coordinator()
+        self._table = table
         await refresh_rows(coordinator.client, table)
-        head = await table.head()
-        self._check(table, head)
-        version = PipelineVersion.of(coordinator.compiled, head)
-        drawn = await draw_rows(coordinator.client, table, version.id, confirms=self.sample > 0)
-        subjects, unmeasured = find_subjects(coordinator.compiled, drawn.rows, self.models)
-        if self.target is not None and not all(row.entry.right_answer() for row in drawn.rows):
-            raise InvalidConfig(
-                "target needs a known answer for each row, because the models' shared errors are "
-                "invisible without them. Run the batch with answer_column=, or omit target."
-            )
-        rules = self._build_experiment(coordinator, table, drawn)
-        rules.confirm_tools(await rules.list_known_tools([row.entry for row in drawn.rows]))
-        found = Diagnosis(
-            forecast=self._forecast(subjects, drawn), unmeasured=unmeasured, target=self.target
+        await self._check_and_draw(coordinator)
+        rows = self._drawn.rows
+        subjects, judged, unmeasured = find_subjects(
+            coordinator.compiled, rows, self.models, has_judge=self.judge is not None
         )
+        rules = self._build_experiment(coordinator)
+        rules.confirm_tools(await rules.list_known_tools([row.entry for row in rows]))
+        self.read_only = rules.read_only
+        forecast = describe_forecast(
+            subjects,
+            self._drawn,
+            judged=len(judged),
+            sample=self.sample,
+            has_target=self.target is not None,
+        )
+        found = Diagnosis(forecast=forecast, unmeasured=unmeasured, target=self.target)
         if self.dry_run:
             return found
         if self.context.shows_progress and (in_notebook() or stderr_is_terminal()):
-            print(found.forecast, file=sys.stderr)
-        async with self._open_prober(rules, subjects, version.code) as prober:
-            try:
-                findings, unmeasured = await examine(prober, subjects)
-                await follow(prober, findings)
-                found = replace(found, unmeasured=found.unmeasured | unmeasured)
-            except ProbesPaused as pause:
-                findings = []
-                found = replace(found, pause=str(pause))
-            probes = await prober.table.head()
-        self.read_only = rules.read_only  # It includes the tools that were confirmed meanwhile.
-        self._spent = probes.cost.cost()
-        found = replace(found, probes=probes.ended)
-        return await self._choose(found, findings, table, drawn)
+            print(forecast, file=sys.stderr)
+        try:
+            unmeasured = unmeasured | await self._measure(subjects, judged)
+        except ProbesPaused as pause:
+            return replace(found, probes=self._probes, cost=self._spent.view(), pause=str(pause))
+        return await self._choose(replace(found, probes=self._probes, unmeasured=unmeasured))
 
-    def _check(self, table: BatchTable, head: Head) -> None:
+    async def _check_and_draw(self, coordinator: CoordinatorPort) -> None:
+        table = self._table
         if is_experiment(table.name):
             raise InvalidConfig(f"A diagnosis needs a batch, got the experiment {table.name!r}.")
         if type(self.sample) is not int or self.sample < 0:
@@ -108,35 +107,22 @@ class BatchDiagnosis:
                 f"target must be between 0 and 1, and needs a confirmation, got {self.target!r} "
                 f"with sample={self.sample}."
             )
+        if self.judge is not None and (missing := self.judge.missing()):
+            raise InvalidConfig(f"The judge must be able to run. {' '.join(missing)}")
         validate_settings(budget=self.budget)
+        head = await table.head()
         stored = head.settings
         self.budget = self.budget or Budget(tokens=stored.budget_tokens, usd=stored.budget_usd)
-
-    def _forecast(self, subjects: Sequence[Subject], drawn: RowSample) -> str:
-        least = most = own = protected = 0.0
-        for subject in subjects:
-            prices = subject.prices
-            rows = len(subject.rows)
-            least += min(rows, QUIET_ROWS) * prices.second + FIRST_SPOT_CHECKS * prices.strong
-            most += rows * (prices.second + prices.strong)
-            own += prices.own
-            protected += sum(prices)
-        text = (
-            f"Forecast: probing {format_count(len(subjects), 'step')} on up to {len(drawn.rows)} "
-            f"rows costs about {_usd_text(least)} if no step errs, and {_usd_text(most)} if all do."
-        )
-        if rows := min(self.sample, drawn.others):
-            cost = sum(row.entry.run_cost.usd_at_least for row in drawn.rows) / len(drawn.rows)
-            highest = rows * (cost + protected - own) * (1 if self.target is None else 2)
-            text += (
-                f" Confirming a plan on {rows:,} other rows adds {_usd_text(rows * cost)} to "
-                f"{_usd_text(highest)}."
+        version = PipelineVersion.of(coordinator.compiled, head).id
+        self._drawn = await draw_rows(coordinator.client, table, version, confirms=self.sample > 0)
+        has_answers = all(row.entry.right_answer() for row in self._drawn.rows)
+        if self.target is not None and not has_answers:
+            raise InvalidConfig(
+                "target needs a known answer for each row, because the models' shared errors are "
+                "invisible without them. Run the batch with answer_column=, or omit target."
             )
-        return text
 
-    def _build_experiment(
-        self, runner: CoordinatorPort, table: BatchTable, drawn: RowSample
-    ) -> BatchExperiment:
+    def _build_experiment(self, runner: CoordinatorPort) -> BatchExperiment:
         """Return an experiment on the rows that were not drawn, with the remaining budget."""
         budget = self.budget
         assert budget is not None
@@ -144,76 +130,100 @@ class BatchDiagnosis:
             budget = replace(budget, tokens=max(0, budget.tokens - self._spent.tokens))
         if budget.usd is not None:
             budget = replace(budget, usd=max(0.0, budget.usd - self._spent.usd_at_least))
-        drive = partial(drive_experiment, runner.client, runner, self.progress)
         return BatchExperiment(
-            runner, table, drive, self.sample, budget, self.read_only, self.confirm, drawn.keys
+            runner=runner,
+            batch=self._table,
+            drive=partial(drive_experiment, runner.client, runner, self.progress),
+            sample=self.sample,
+            budget=budget,
+            read_only=self.read_only,
+            confirm=self.confirm,
+            excluded=self._drawn.keys,
         )
+
+    async def _measure(self, subjects: Sequence[Subject], judged: Sequence[int]) -> dict[str, str]:
+        """Run the probes, and return the reasons for the steps that they could not measure."""
+        unmeasured = dict[str, str]()
+        if subjects:
+            voting = [subject.protected("escalate") for subject in subjects]
+            async with self._open_prober(voting) as prober:
+                self._findings, unmeasured = await examine(prober, subjects)
+                await follow(prober, self._findings)
+        if judged and self.judge is not None:
+            steps = self.context.require_coordinator().compiled.pipeline.block
+            checked = [with_judge(steps[position], self.judge) for position in judged]
+            async with self._open_prober(checked, self.judge) as prober:
+                self._judged, unjudged = await judge_steps(prober, judged, self._drawn.rows)
+            unmeasured |= unjudged
+        return unmeasured
 
     @contextlib.asynccontextmanager
     async def _open_prober(
-        self, rules: BatchExperiment, subjects: Sequence[Subject], code: str
+        self, protected: Iterable[Step], judge: Verifier | None = None
     ) -> AsyncIterator[Prober]:
-        """Yield the prober, with the stored probes of this version and these models."""
+        """Yield the prober, with the stored probes of this version and these models or judge."""
+        rules = self._build_experiment(self.context.require_coordinator())
         compiled = rules.runner.compiled
-        protected = protect(compiled.pipeline, dict.fromkeys(subjects, "escalate"))
-        pipeline = build_probe_pipeline(compiled.pipeline, compiled.plan.spec, protected)
-        with_probes = await wrap_pipeline(self.context, pipeline, NO_CHECK)
+        with_models = protect(compiled.pipeline, protected)
+        pipeline = build_probe_pipeline(compiled.pipeline, compiled.plan.spec, with_models, judge)
+        runner = await wrap_pipeline(self.context, pipeline, NO_CHECK)
+        settings = validate_settings(budget=rules.budget)
+
+        def configure(own: Head) -> None:
+            own.settings = structs.replace(own.settings, max_failure_rate=None, **settings)
+
         try:
-            head = await rules.batch.head()
-            parts = compiled.version, code, with_probes.compiled.version, *self.models
+            head = await self._table.head()
+            version = PipelineVersion.of(compiled, head)
+            names = self.models if judge is None else (judge.identity, runner.compiled.code)
+            parts = version.id, version.code, runner.compiled.version, *names
             suffix = digest_of_parts(head.salt, *map(str.encode, parts)).hex()[:6]
-            table = BatchTable(
-                with_probes.client.logs, experiment_prefix(rules.batch.name) + suffix
-            )
+            table = BatchTable(runner.client.logs, experiment_prefix(self._table.name) + suffix)
             await rules.create(table, head, has_probes=True)
-            settings = validate_settings(budget=self.budget)
-
-            def configure(own: Head) -> None:
-                own.settings = structs.replace(own.settings, max_failure_rate=None, **settings)
-
-            await table.change_head(configure)
-            drive = partial(drive_experiment, with_probes.client, with_probes, self.progress)
-            yield Prober(rules, table, drive)
+            earlier = (await table.change_head(configure)).size
+            drive = partial(drive_experiment, runner.client, runner, self.progress)
+            try:
+                yield Prober(rules, table, drive, earlier)
+            finally:
+                probes = await table.head()
+                self._probes += probes.ended
+                self._spent += probes.cost.cost()
+                self.read_only = rules.read_only  # Further tools may have been confirmed.
         finally:
-            await with_probes.close()
+            await runner.close()
 
-    async def _choose(
-        self, found: Diagnosis, findings: Sequence[Finding], table: BatchTable, drawn: RowSample
-    ) -> Diagnosis:
+    async def _choose(self, found: Diagnosis) -> Diagnosis:
         """Choose and confirm the votes, and add reviews if they miss the target."""
-        plan = choose_votes(findings, takes_all=self.target is not None)
-        found = await self._confirm(found, findings, plan, table, drawn)
+        plan = choose_votes(self._findings, takes_all=self.target is not None)
+        found = await self._confirm(found, plan)
         if self.target is None or found.confirmed is None:
             return found
         wrong = found.confirmed.wrong.rate or 0.0
         if 1 - wrong >= self.target:
             return found
-        reviewed = add_reviews(findings, plan, 1 - (1 - self.target) / wrong)
-        return await self._confirm(found, findings, reviewed, table, drawn)
+        reviewed = add_reviews(self._findings, plan, 1 - (1 - self.target) / wrong)
+        return found if reviewed == plan else await self._confirm(found, reviewed)
 
-    async def _confirm(
-        self,
-        found: Diagnosis,
-        findings: Sequence[Finding],
-        plan: Plan,
-        table: BatchTable,
-        drawn: RowSample,
-    ) -> Diagnosis:
+    async def _confirm(self, found: Diagnosis, plan: Plan) -> Diagnosis:
         """Return the diagnosis with a plan, and with its experiment unless `sample` is 0."""
-        found = _with_plan(replace(found, cost=self._spent.view()), findings, plan)
-        if not plan:
+        found = with_plan(found, self._findings, self._judged, plan, self._drawn.usd)
+        found = replace(found, cost=self._spent.view())
+        if not found.plan:
             return found
-        by_subject = {finding.subject: protection for finding, protection in plan.items()}
-        pipeline = protect(self.context.require_coordinator().compiled.pipeline, by_subject)
+        steps = [finding.subject.protected(protection) for finding, protection in plan.items()]
+        if self.judge is not None:
+            suspects = (verdicts.step for verdicts in self._judged if verdicts.is_suspect)
+            steps += [with_judge(step, self.judge) for step in suspects]
+        pipeline = protect(self.context.require_coordinator().compiled.pipeline, steps)
         found = replace(found, pipeline=pipeline)
         if not self.sample:
             return found
         runner = await wrap_pipeline(self.context, pipeline)
+        client = runner.client
         try:
-            experiment = self._build_experiment(runner, table, drawn)
-            name = await experiment.run((await table.head()).settings, None)
-            client = runner.client
-            comparison = await compare_batches(client, table.name, name, runner.compiled)
+            experiment = self._build_experiment(runner)
+            name = await experiment.run((await self._table.head()).settings, None)
+            comparison = await compare_batches(client, self._table.name, name, runner.compiled)
             confirmed = await grade_confirmation(client, comparison, runner.compiled)
             self._spent += (await BatchTable(client.logs, name).head()).cost.cost()
         finally:
@@ -225,41 +235,3 @@ class BatchDiagnosis:
             cost=self._spent.view(),
             pause=comparison.pause,
         )
-
-
-def _with_plan(found: Diagnosis, findings: Sequence[Finding], plan: Plan) -> Diagnosis:
-    """Return the diagnosis with its ranked steps and the lines to paste."""
-    if not findings:
-        return found
-    usd = score_plan(findings, {}).usd
-
-    def rank(finding: Finding) -> tuple[bool, float]:
-        return finding.is_harmful, score_step(finding, None).overruled
-
-    steps = [
-        StepDiagnosis(
-            name=finding.subject.step.name,
-            rows=finding.rows,
-            disputed=finding.disputes / finding.rows,
-            overruled=finding.overruled_rate,
-            followed=len(finding.followed),
-            harmful=sum(finding.followed),
-            fields=tuple(name for name, _ in finding.fields.most_common()),
-            advice=plan.get(finding),
-            added_cost=(score_step(finding, plan.get(finding)).usd - score_step(finding, None).usd)
-            / usd,
-        )
-        for finding in sorted(findings, key=rank, reverse=True)
-    ]
-    lines = {
-        finding.subject.step.name: finding.subject.line(plan[finding])
-        for finding in findings
-        if finding in plan
-    }
-    scores = [score_plan(findings, each) for each in list_plans(findings)]
-    curve = tuple((score.usd / usd, score.overruled) for score in scores)
-    return replace(found, steps=tuple(steps), plan=lines, _curve=curve)
-
-
-def _usd_text(usd: float) -> str:
-    return price_text(CostView(usd=usd))

@@ -5,16 +5,21 @@ own context is changed instead of copied, because `current_step` and the meter r
 """
 
 import inspect
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
 from agentraft_ray._core.log.outputs import AncestorOutputs, output_types
 from agentraft_ray._core.protocol.data.plan import Plan, PlanSpec, plan_of
+from agentraft_ray._core.worker.journal.call import history_of
 from agentraft_ray._core.worker.running_step import RunningStep
+from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.errors import OutputMismatch, OutputRejected
+from agentraft_ray.errors import NonRetryableError, OutputMismatch, OutputRejected
 from agentraft_ray.pipeline import Pipeline, Step, StepContext
+from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.verifier._base import Verifier, VerifyInput
+from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.callable import CallableVerifier
 
 __all__ = ["NO_CHECK", "build_probe_pipeline"]
@@ -45,16 +50,16 @@ class _GivenOutputs:
         return decode_output(data, output_types(self.pipeline)[step])
 
 
-def build_probe_pipeline(pipeline: Pipeline, spec: PlanSpec, protected: Pipeline) -> Pipeline:
-    """Return the pipeline whose runs are the probes of `pipeline`.
-
-    Its output has the keys `data` (the encoded output, or None if the reply is unusable) and `read`
-    (the positions of the steps whose outputs were read).
+def build_probe_pipeline(
+    pipeline: Pipeline, spec: PlanSpec, protected: Pipeline, judge: Verifier | None = None
+) -> Pipeline:
+    """Return the pipeline whose runs are the probes of `pipeline`. It returns a `Reply`'s fields.
 
     Args:
         pipeline: The diagnosed pipeline.
         spec: Its plan.
-        protected: The pipeline with all models as voters, so that self-hosted models are served.
+        protected: The pipeline with all models that probes call, so that they are served.
+        judge: The verifier that judges each step's stored output, or None to run the steps.
     """
 
     # The function is synchronous, so that it can call both kinds of step.
@@ -67,27 +72,39 @@ def build_probe_pipeline(pipeline: Pipeline, spec: PlanSpec, protected: Pipeline
         given = _GivenOutputs(plan_of(spec), pipeline, dict(scope.probe.outputs))
         ctx.outputs = AncestorOutputs(given, position, {})
         ctx.step_name = step.name
+        if judge is not None:
+            return _judge_output(judge, ctx, step, given.value(position))
         if scope.probe.voter:
             ctx.voter = scope.probe.voter
             ctx.voters = protected.block[position]._stages
         elif step._stages:
             ctx.voter = step._stages[0][0]
             ctx.voters = step._stages
-
-        async def finish(output: Any) -> dict[str, Any]:
-            try:
-                value = await output if inspect.isawaitable(output) else output
-                data = output_types(pipeline)[position].encode(
-                    value, "typed" if step._prompt else None
-                )
-            except OutputRejected, OutputMismatch:
-                data = None
-            return {"data": data, "read": sorted(given.read)}
-
-        result: Awaitable[dict[str, Any]] = finish(step(ctx))
-        return result
+        return _encode_output(given, position, step(ctx))
 
     timeouts = [step.timeout_s for step in pipeline.block if step.timeout_s]
     timeout_s = max(timeouts) if len(timeouts) == len(pipeline.block) else None
     only = Step("probe", probe, max_retries=0, timeout_s=timeout_s, children=[protected])
     return Pipeline([only], f"{pipeline.name} probes", on_undecided="fail")
+
+
+async def _encode_output(given: _GivenOutputs, position: int, output: Any) -> dict[str, Any]:
+    # A prompt has already passed its reply through the type's validators.
+    is_typed = given.pipeline.block[position]._is_prompt
+    try:
+        value = await output if inspect.isawaitable(output) else output
+        data = output_types(given.pipeline)[position].encode(value, "typed" if is_typed else None)
+    except OutputRejected, OutputMismatch:
+        data = None
+    return {"data": data, "read": sorted(given.read)}
+
+
+async def _judge_output(
+    judge: Verifier, ctx: StepContext, step: Step, output: Any
+) -> dict[str, Any]:
+    with suspend_metering():
+        verdict = await ask_when_ready(judge, VerifyInput(ctx.task, step, output, history_of(ctx)))
+    ctx.add_cost(verdict.cost)
+    if verdict.kind is VerdictKind.FAULT:
+        raise NonRetryableError(verdict.reasoning)
+    return {"has_passed": None if verdict.kind is VerdictKind.ABSTAIN else verdict.passed}

@@ -11,7 +11,7 @@ from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.table import CHUNK_ROWS, BatchTable
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.compiler.versions import runs_code
-from agentraft_ray._core.protocol.data.values import ExperimentScope, Probe
+from agentraft_ray._core.protocol.data.values import ExperimentScope, Probe, TaskRecord
 from agentraft_ray._core.worker.journal.experiments import unconfirmed_tool
 from agentraft_ray._util.identity import SHARED_KEY_CHARS, digest_of_parts
 from agentraft_ray._values.codec import decode_output
@@ -36,12 +36,14 @@ class Request(NamedTuple):
     Attributes:
         voter: The model, or "" for the step's own model.
         changed: The encoded outputs that replace the stored outputs, by position.
+        is_judged: Whether a judge reads the stored output, and the step does not run.
     """
 
     row: StoredRow
     step: int
     voter: str = ""
     changed: Mapping[int, bytes] = {}
+    is_judged: bool = False
 
 
 class Reply(NamedTuple):
@@ -51,26 +53,30 @@ class Reply(NamedTuple):
         entry: The probe's row, with its cost, its imitated effects and any error.
         data: The encoded output, or None if there is no usable one.
         read: The positions of the steps whose outputs the step has read.
+        has_passed: The judge's decision, or None.
     """
 
     entry: Entry
     data: bytes | None = None
     read: Sequence[int] = ()
+    has_passed: bool | None = None
 
 
 @dataclass
 class Prober:
-    """The runner of one diagnosis's probes. An equal request is never run twice.
+    """The runner of one diagnosis's probes. An equal request is never paid for twice.
 
     Attributes:
         experiment: The source of the rules for tools and effects.
         drive: Runs rows of `table`.
+        earlier: The number of probes that earlier calls have added to `table`.
         read: For each probed step, the steps whose outputs it has read in any row.
     """
 
     experiment: BatchExperiment
     table: BatchTable
     drive: Callable[[BatchTable, AsyncIterator[list[InputRow]]], Awaitable[BatchStatus]]
+    earlier: int
     read: dict[int, set[int]] = field(default_factory=dict)
     _scopes: dict[StoredRow, ExperimentScope] = field(default_factory=dict)
 
@@ -88,6 +94,10 @@ class Prober:
         """
         rows = [await self._build_row(request) for request in requests]
         entries = await self._read_ended(rows)
+        for index, row in enumerate(rows):
+            while self._is_worth_repeating(entries.get(rows[index].key)):
+                rows[index] = _name_row(row.key, digest_of_parts(rows[index].content), row.task)
+                entries |= await self._read_ended([rows[index]])
         if missing := list({row.key: row for row in rows if row.key not in entries}.values()):
 
             async def chunks() -> AsyncIterator[list[InputRow]]:
@@ -108,21 +118,27 @@ class Prober:
                 self.read.setdefault(request.step, set()).update(reply.read)
         return replies
 
+    def _is_worth_repeating(self, entry: Entry | None) -> bool:
+        """Return True for an earlier call's failure that was free, such as an unknown model's."""
+        if entry is None or entry.position >= self.earlier:
+            return False
+        return entry.status == "failed" and not (entry.cost.tokens or entry.cost.nano_usd)
+
     async def _build_row(self, request: Request) -> InputRow:
         row = request.row
         if row not in self._scopes:
             self._scopes[row] = await self.experiment.build_scope(row.entry)
         scope = self._scopes[row]
         outputs = {**row.outputs, **request.changed}
-        ancestors = sorted(self.compiled.plan.ancestors(request.step))
-        given = tuple((step, outputs[step]) for step in ancestors)
+        steps = sorted(self.compiled.plan.ancestors(request.step))
+        if request.is_judged:
+            steps.append(request.step)
+        given = tuple((step, outputs[step]) for step in steps)
         probe = Probe(request.step, request.voter, given)
         tools = scope.read_only if runs_code(self.compiled.pipeline.block[request.step]) else ()
         content = digest_of_parts(row.entry.content, msgpack.encode((probe, tools)))
-        # The erasure of a row finds its probes by the start of their keys.
-        key = (row.entry.key[:SHARED_KEY_CHARS] + content.hex())[:_KEY_CHARS]
         task = replace(row.task, experiment=replace(scope, probe=probe))
-        return InputRow(key, key, content[: len(row.entry.content)], task)
+        return _name_row(row.entry.key, content, task)
 
     async def _read_ended(self, rows: Sequence[InputRow]) -> dict[str, Entry]:
         """Return the probes that have ended, or that wait for a human's answer, by key."""
@@ -143,3 +159,9 @@ class Prober:
         if output is None:  # A large output is only in the log.
             output = await read_output(client, await client.logs.fold(self.table.run_id(entry)))
         return Reply(entry, **decode_output(output))
+
+
+def _name_row(row_key: str, content: bytes, task: TaskRecord | None) -> InputRow:
+    # The erasure of a row finds its probes by the start of their keys.
+    key = (row_key[:SHARED_KEY_CHARS] + content.hex())[:_KEY_CHARS]
+    return InputRow(key, key, content, task)

@@ -4,6 +4,7 @@ import contextlib
 import heapq
 from collections import defaultdict
 from dataclasses import dataclass
+from statistics import fmean
 
 from msgspec.structs import replace
 
@@ -57,6 +58,11 @@ class RowSample:
     rows: list[StoredRow]
     keys: frozenset[str]
     others: int
+
+    @property
+    def usd(self) -> float:
+        """The known mean cost of a row, in US dollars."""
+        return fmean(row.entry.run_cost.usd_at_least for row in self.rows)
 
 
 async def draw_rows(

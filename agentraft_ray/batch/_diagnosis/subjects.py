@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Literal, NamedTuple, cast
@@ -21,7 +21,7 @@ from agentraft_ray.batch._diagnosis.stored_rows import MIN_ROWS, StoredRow
 from agentraft_ray.batch._quality.answers import is_free_text
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
-from agentraft_ray.pipeline._prompt import may_abstain
+from agentraft_ray.pipeline._prompt import Prompt, may_abstain
 from agentraft_ray.pipeline._step import ray_options_of
 
 __all__ = [
@@ -102,12 +102,10 @@ class Subject:
         return f"vote=Vote({self.stages(protection)}{key}){retries}"
 
 
-def protect(pipeline: Pipeline, plan: Mapping[Subject, Protection]) -> Pipeline:
-    """Return the pipeline with the votes of a plan."""
-    steps = list(pipeline.block)
-    for subject, protection in plan.items():
-        steps[subject.position] = subject.protected(protection)
-    return Pipeline(steps, pipeline.name, on_undecided=pipeline.on_undecided)
+def protect(pipeline: Pipeline, changed: Iterable[Step]) -> Pipeline:
+    """Return the pipeline with these steps in place of the steps that have their names."""
+    steps = {step.name: step for step in (*pipeline.block, *changed)}
+    return Pipeline([*steps.values()], pipeline.name, on_undecided=pipeline.on_undecided)
 
 
 def is_same_model(first: str, second: str) -> bool:
@@ -122,12 +120,12 @@ def can_run_alone(step: Step) -> bool:
 
 
 def find_subjects(
-    compiled: CompiledPipeline, rows: Sequence[StoredRow], models: Models
-) -> tuple[list[Subject], dict[str, str]]:
-    """Return the steps that can be probed, and the reason for each other step or field.
+    compiled: CompiledPipeline, rows: Sequence[StoredRow], models: Models, *, has_judge: bool
+) -> tuple[list[Subject], list[int], dict[str, str]]:
+    """Return the steps to probe, the positions of the steps to judge, and the reasons for the rest.
 
     Raises:
-        InvalidConfig: No step can be probed, or a model is invalid or has no price.
+        InvalidConfig: No step can be measured, or a model is invalid or has no price.
     """
     if is_same_model(*models) or any(map(may_abstain, models)):
         raise InvalidConfig(
@@ -140,15 +138,22 @@ def find_subjects(
             "have different votes."
         )
     subjects = []
+    judged = []
     unmeasured = {}
     for position, step in enumerate(compiled.pipeline.block):
         called = [row for row in rows if row.models.get(position)]
         texts, has_other_values = _find_texts(
             compiled.output_types[position].shape, position, called
         )
-        reason = _find_obstacle(compiled, position, rows) or _check_calls(position, called, models)
-        if reason or not has_other_values:
-            unmeasured[step.name] = reason or "its output is free text, which no vote can compare"
+        reason = _find_obstacle(compiled, position, rows)
+        if not reason and called and not has_other_values:
+            # The judge of any other step would lack the results of its tools.
+            if has_judge and isinstance(step.fn, Prompt):
+                judged.append(position)
+                continue
+            reason = "it returns free text, which is measured only for a prompt with judge="
+        if reason := reason or _check_calls(position, called, models):
+            unmeasured[step.name] = reason
             continue
         [own] = called[0].models[position]
         prices = _forecast_prices(compiled, position, called, (own, *models))
@@ -156,12 +161,12 @@ def find_subjects(
         subject.protected("escalate")  # A prompt rejects models that its servers cannot call.
         subjects.append(subject)
         unmeasured |= {f"{step.name}.{name}": "it is free text" for name in texts}
-    if not subjects:
+    if not subjects and not judged:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in unmeasured.items())
         raise InvalidConfig(
             f"A diagnosis needs a step whose model can be replaced, got none ({reasons:.1000})."
         )
-    return subjects, unmeasured
+    return subjects, judged, unmeasured
 
 
 def _find_obstacle(compiled: CompiledPipeline, position: int, rows: Sequence[StoredRow]) -> str:

@@ -173,6 +173,8 @@ class BatchReport:
         yield from self._answer_lines()
         if self.steps:
             yield from _table("Steps:", self.steps)
+            yield "  A step that passes at once may still be wrong. To find the steps that err,"
+            yield "  call batch.diagnose(), or run `agentraft batch diagnose`."
         if self.stages:
             yield "Stages:"
             for name, stage in self.stages.items():

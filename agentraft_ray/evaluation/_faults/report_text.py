@@ -185,6 +185,17 @@ def place_owner(place: Place) -> str:
     return f"{place.step}/{place.node}" if place.node else place.step
 
 
+def unchecked_steps(summary: EvaluationSummary) -> str:
+    """Explain the steps whose outputs have let every fault through, or return "" if none has."""
+    outputs = (place for place in summary.places if place.name == "step output" and not place.node)
+    if not any(place.silent == place.trials > 0 for place in outputs):
+        return ""
+    return (
+        "A step without a check lets every fault through, however rarely its model errs. To find "
+        "the steps that err, run a batch and then `agentraft batch diagnose`."
+    )
+
+
 def cost_table(summary: EvaluationSummary) -> Table:
     """Return the costs of verification, of recovery and of the evaluation itself."""
     costs = {
@@ -420,6 +431,8 @@ def _weak_places(summary: EvaluationSummary, word: str) -> Iterator[str]:
     if hidden := rows[_MAX_MATRIX_ROWS:]:
         places = format_count(len(hidden), "more place is", "more places are")
         yield f"{places} in the HTML and JSON reports."
+    if sentence := unchecked_steps(summary):
+        yield _paragraph(sentence)
 
 
 def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:

@@ -466,7 +466,8 @@ class Probe(LogValue, frozen=True):
     Attributes:
         step: The position of the step in the diagnosed pipeline.
         voter: The model to use, or "" for the step's own model.
-        outputs: The position and the encoded output of each of the step's ancestors.
+        outputs: The position and the encoded output of each of the step's ancestors, and of the
+            step itself if its output is judged.
     """
 
     step: int
