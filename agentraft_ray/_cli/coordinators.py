@@ -6,6 +6,7 @@ import logging
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -116,6 +117,9 @@ class _Process:
         """Return a coordinator for a pipeline, and record its import path in the store."""
         compiled = load_pipeline(pipeline, verifier or "", settings)
         coordinator = self._create_coordinator(compiled, on_event)
+        coordinator.rewrap = partial(
+            self.coordinator, verifier=verifier, settings=settings, on_event=on_event
+        )
         if isinstance(pipeline, str) and not self._is_dry:
             run_sync_loop().run(keep(self.store, compiled))
         return coordinator

@@ -314,13 +314,12 @@ def wrap(
             notify=notifications,
         )
 
-    def rewrap(
-        store: RunStore, other: Pipeline | Step | str, verifier: Verifier | None = chosen
-    ) -> Coordinator:
+    def rewrap(store: RunStore, other: Pipeline | Step | str, verifier: str = "") -> Coordinator:
         other = other if isinstance(other, str) else as_pipeline(other)
         found = as_pipeline(import_object(other)) if isinstance(other, str) else other
         _check_types(found, None, None)
-        general = default_verifier(found) if verifier is None else verifier
+        named = as_verifier(import_object(verifier)) if verifier else chosen
+        general = default_verifier(found) if named is None else named
         compiled = compile_pipeline(found, general, settings, plain)
         return host(other, compiled, store, owns_store=False)
 

@@ -29,8 +29,9 @@ def _passes(output: object) -> bool:  # noqa: ARG001 - a check receives its argu
     return True
 
 
-NO_CHECK = CallableVerifier(_passes, "probe", blocking=True)
-"""The verifier of probes. A vote also compares its samples before any of them is verified."""
+passes = CallableVerifier(_passes, "probe", blocking=True)
+NO_CHECK = f"{__name__}:passes"
+"""The import path of the probes' verifier. A vote also compares samples that are not verified."""
 
 
 @dataclass

@@ -107,7 +107,7 @@ class Prober:
             status = await self.drive(self.table, chunks())
             entries = await self._read_ended(rows)
             if any(row.key not in entries for row in rows):
-                raise ProbesPaused(status.reason or "Some probes wait for a service.")
+                raise ProbesPaused(status.reason or await self._explain_wait())
         if tools := {unconfirmed_tool(entry.reason) or "" for entry in entries.values()} - {""}:
             self.experiment.confirm_tools(tools)
             self._scopes.clear()
@@ -117,6 +117,13 @@ class Prober:
             if request.voter and reply.data is not None:
                 self.read.setdefault(request.step, set()).update(reply.read)
         return replies
+
+    async def _explain_wait(self) -> str:
+        async for entries in self.table.scan(["waiting"]):
+            for entry in entries:
+                if not entry.has_ended:
+                    return entry.reason
+        return "Some probes have not ended."
 
     def _is_worth_repeating(self, entry: Entry | None) -> bool:
         """Return True for an earlier call's failure that was free, such as an unknown model's."""

@@ -13,7 +13,6 @@ from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray._core.protocol.data.records import CallRecorded, StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._util.identity import digest
-from agentraft_ray.batch._quality.own_outputs import is_untouched
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
@@ -32,7 +31,8 @@ class StoredRow:
     Attributes:
         outputs: The encoded outputs.
         costs: The cost of each committed attempt, without its verdict.
-        models: The names of the models in the steps' recorded calls.
+        models: The names of the models in the steps' recorded calls. It omits the steps whose
+            outputs a human has entered.
         parents: The steps that have started a child run or a checked node.
     """
 
@@ -83,15 +83,15 @@ async def draw_rows(
     rows = []
     for entry in drawn:
         is_current = entry.version == version and not entry.input_changed
-        if entry.status == "succeeded" and is_current and is_untouched(entry):
+        if entry.status == "succeeded" and is_current:
             with contextlib.suppress(RunExpired, RunNotFound):
                 rows.append(await read_row(client, table, entry))
     if len(rows) < MIN_ROWS:
         reserved = " The other half is for the confirmation, which sample=0 (--sample 0) omits."
         raise InvalidConfig(
             f"A diagnosis needs at least {MIN_ROWS} rows that have succeeded with the present "
-            f"pipeline and without a human's decision, got {len(rows)} among {len(drawn)} drawn "
-            f"rows of batch {table.name!r}.{reserved if confirms else ''} Run more rows, or retry "
+            f"pipeline, got {len(rows)} among {len(drawn)} drawn rows "
+            f"of batch {table.name!r}.{reserved if confirms else ''} Run more rows, or retry "
             "the stale ones."
         )
     return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
@@ -115,6 +115,9 @@ async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow
                 if row.outputs.get(verdict.step) != data:  # Otherwise only a new check has run.
                     row.outputs[verdict.step] = data
                     row.costs[verdict.step] = record.cost.less(verdict.cost or FREE)
+                chosen = state.decisions.choice(verdict.step, record.output.digest)
+                if chosen is not None and chosen.edited_by is not None:
+                    row.models.pop(verdict.step, None)
             case CallRecorded(kind="run"):
                 row.parents.add(record.step)
             case CallRecorded(details=details) if details and details.kind == "model":

@@ -248,7 +248,8 @@ def _forecast_prices(
         model = names[found.index(None)]
         raise InvalidConfig(
             f"A diagnosis needs the price of each model, got none for {model!r}. Pass "
-            f"wrap(prices={{{model!r}: Price(input=..., output=...)}}), or use --price. For a "
-            "model that you host, any prices with the right ratio will do."
+            f"wrap(prices={{{model!r}: Price(input=..., output=...)}}), or --price "
+            f"{model}.input=USD --price {model}.output=USD. For models that you host, only the "
+            "ratio of the prices matters."
         )
     return Prices(*(usd or 0.0 for usd in found))

@@ -16,7 +16,6 @@ from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step
-from agentraft_ray.verifier._base import Verifier
 
 __all__ = ["BatchCommand", "build_redo_command", "build_run_command", "wrap_pipeline"]
 
@@ -76,15 +75,18 @@ async def build_redo_command(
 
 
 async def wrap_pipeline(
-    context: BatchContext, pipeline: Pipeline | Step | str, verifier: Verifier | None = None
+    context: BatchContext, pipeline: Pipeline | Step | str, verifier: str = ""
 ) -> CoordinatorPort:
-    """Return a coordinator for another pipeline, with the same settings. The caller closes it."""
+    """Return a coordinator for another pipeline, with the same settings. The caller closes it.
+
+    `verifier` is the import path of another verifier for all steps, or "".
+    """
     rewrap = context.require_coordinator().rewrap
     if rewrap is None:
         raise InvalidConfig(
             "pipeline= and diagnose require a coordinator from wrap. Use "
             f"wrap(pipeline).batch(name={context.name!r}) instead."
         )
-    if verifier is not None:
+    if verifier:
         rewrap = partial(rewrap, verifier=verifier)
     return await runtime_threads.run(rewrap, pipeline)

@@ -190,6 +190,28 @@ async def test_model_without_usable_replies_never_makes_a_step_look_fine(broken:
         assert [(step.disputed, step.advice) for step in found.steps] == [(1, "strong")]
 
 
+@pytest.mark.parametrize("status", [404, 401])
+async def test_diagnosis_continues_once_its_model_is_available(status: int) -> None:
+    sums = Sums(1, errors={1: 0.4})
+
+    def script(request: Any) -> Reply:
+        is_refused = is_down and request.body["model"] == "large"
+        return Reply(status=status) if is_refused else sums(request)
+
+    is_down = True
+    async with ModelServer(script) as server:
+        pipeline = sums.pipeline(server.base_url("openai"))
+        async with wrap(pipeline, store="memory", prices=PRICES) as coordinator:
+            batch = coordinator.batch(**sums.table(20)).aio
+            await batch.run()
+            stopped = await batch.diagnose(**MODELS, sample=0)
+            is_down = False
+            found = await batch.diagnose(**MODELS, sample=0)
+    assert not stopped.steps
+    assert str(status) in str(stopped)
+    assert ([*found.plan], found.pause, sums.calls["other"]) == (["s1"], "", 20)
+
+
 async def test_free_text_and_votes_are_unmeasured_and_the_lines_can_be_pasted() -> None:
     sums = Sums(1, errors={1: 0.4})
 

@@ -133,3 +133,18 @@ async def test_tool_runs_again_only_if_it_is_confirmed() -> None:
     assert not calls["search"]
     found = await diagnose(steps, {"confirm": lambda _: True})
     assert ([*found.plan], bool(calls["search"])) == (["read"], True)
+
+
+async def test_approved_outputs_are_probed_and_edited_ones_are_not() -> None:
+    prices = {"second": Price(1, 1), "strong": Price(10, 10)}
+    step = model_step("read", errs_in_half, needs_approval=True)
+    async with wrap(step, store="memory", prices=prices) as coordinator:
+        rows = [{"id": number} for number in range(21)]
+        batch = coordinator.batch(rows, name="rows", id_column="id").aio
+        await batch.run()
+        [first] = await batch.rows(ids=["0"])
+        await coordinator.accept(first.run_id, "read", 77, by="ann")
+        await batch.accept(by="ann")
+        assert (await batch.run()).succeeded == 21
+        found = await batch.diagnose(second="second", strong="strong", sample=0)
+    assert [(step.rows, step.overruled) for step in found.steps] == [(20, 0.5)]
