@@ -82,10 +82,12 @@ FAST_PATHS = (
 # `make test-long` runs these, to keep `.ci/run` under 50 minutes. Each is a long scenario whose
 # parts have shorter tests, or a test of the simulators themselves.
 LONG_TESTS = (
+    "tests/batch/diagnosis/test_diagnose.py::test_diagnosis_continues_after_a_kill",
     "tests/project/docs/test_graph_tutorial.py",
     "tests/system/browser/test_service.py",
     "tests/system/hosts/test_hosts.py",
     "tests/system/operations/test_operations.py::test_generated_sequences_with_sealed_pages",
+    "tests/system/ray/test_diagnosis.py",
     "tests/system/ray/test_fleet.py",
     "tests/system/ray/test_nodes.py",
     "tests/system/ray/test_seven_nights.py",

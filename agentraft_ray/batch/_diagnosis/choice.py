@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from agentraft_ray.batch._diagnosis.findings import Finding
-from agentraft_ray.batch._diagnosis.prober import Reply
+from agentraft_ray.batch._diagnosis.findings import StepFinding
+from agentraft_ray.batch._diagnosis.prober import ProbeReply
 from agentraft_ray.batch._diagnosis.subjects import Protection
 
 __all__ = ["Plan", "Score", "add_reviews", "choose_votes", "list_plans", "score_plan", "score_step"]
 
-type Plan = Mapping[Finding, Protection]
+type Plan = Mapping[StepFinding, Protection]
 
 _VOTES: tuple[Protection, ...] = ("escalate", "strong")
 _SHARE_OF_GAIN = 0.9  # The last tenth of the gain costs the most.
@@ -31,13 +31,13 @@ class Score(NamedTuple):
     usd: float
 
 
-def _mean_usd(replies: Sequence[Reply], forecast: float) -> float:
+def _mean_usd(replies: Sequence[ProbeReply], forecast: float) -> float:
     costs = [reply.entry.cost.cost().usd for reply in replies if reply.data is not None]
     known = [usd for usd in costs if usd is not None]
     return max(fmean(known) if known else forecast, _MIN_USD)
 
 
-def score_step(finding: Finding, protection: Protection | None) -> Score:
+def score_step(finding: StepFinding, protection: Protection | None) -> Score:
     """Return the score of one step with a protection, or without any."""
     prices = finding.subject.prices
     own = max(prices.own, _MIN_USD)
@@ -55,19 +55,19 @@ def score_step(finding: Finding, protection: Protection | None) -> Score:
     return Score(min(rate * finding.harmful_share, _MAX_RATE), usd)
 
 
-def score_plan(findings: Sequence[Finding], plan: Plan) -> Score:
+def score_plan(findings: Sequence[StepFinding], plan: Plan) -> Score:
     """Return the score of all measured steps, whose errors count as independent."""
     scores = [score_step(finding, plan.get(finding)) for finding in findings]
     kept = math.prod(1 - score.overruled for score in scores)
     return Score(1 - kept, sum(score.usd for score in scores))
 
 
-def list_plans(findings: Sequence[Finding]) -> list[Plan]:
+def list_plans(findings: Sequence[StepFinding]) -> list[Plan]:
     """Return plans from the empty one, each with the next vote that gains the most per dollar."""
     plans: list[Plan] = [{}]
     harmful = [finding for finding in findings if finding.is_harmful]
     while True:
-        moves = list[tuple[float, Finding, Protection]]()
+        moves = list[tuple[float, StepFinding, Protection]]()
         for finding in harmful:
             old = score_step(finding, plans[-1].get(finding))
             for protection in _VOTES:
@@ -81,7 +81,7 @@ def list_plans(findings: Sequence[Finding]) -> list[Plan]:
         plans.append({**plans[-1], finding: protection})
 
 
-def choose_votes(findings: Sequence[Finding], *, takes_all: bool) -> Plan:
+def choose_votes(findings: Sequence[StepFinding], *, takes_all: bool) -> Plan:
     """Return the cheapest plan with most of the attainable gain, or the plan with all of it."""
     plans = list_plans(findings)
     rates = [score_plan(findings, plan).overruled for plan in plans]
@@ -89,7 +89,7 @@ def choose_votes(findings: Sequence[Finding], *, takes_all: bool) -> Plan:
     return next(plan for plan, rate in zip(plans, rates, strict=True) if rate <= goal)
 
 
-def add_reviews(findings: Sequence[Finding], plan: Plan, share: float) -> Plan:
+def add_reviews(findings: Sequence[StepFinding], plan: Plan, share: float) -> Plan:
     """Return a plan with reviews at the steps that have this share of all overruled outputs.
 
     No probe shows where the strong model errs. It most likely does where the models differ most.

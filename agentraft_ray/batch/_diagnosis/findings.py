@@ -9,7 +9,7 @@ from typing import NamedTuple
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
 from agentraft_ray._core.worker.output_keys import key_of
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._diagnosis.prober import Prober, Reply, Request
+from agentraft_ray.batch._diagnosis.prober import Prober, ProbeReply, ProbeRequest
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
 from agentraft_ray.batch._diagnosis.subjects import Subject, is_same_model
 from agentraft_ray.batch._quality.answers import differing_fields
@@ -19,7 +19,7 @@ __all__ = [
     "FIRST_SPOT_CHECKS",
     "MIN_OVERRULED",
     "QUIET_ROWS",
-    "Finding",
+    "StepFinding",
     "agree",
     "examine",
     "explain_unusable",
@@ -47,7 +47,7 @@ class Overruled(NamedTuple):
 
 
 @dataclass(eq=False)
-class Finding:
+class StepFinding:
     """The evidence about one step.
 
     Attributes:
@@ -64,8 +64,8 @@ class Finding:
 
     subject: Subject
     function: StepFunction
-    second: list[Reply] = field(default_factory=list)
-    strong: list[Reply] = field(default_factory=list)
+    second: list[ProbeReply] = field(default_factory=list)
+    strong: list[ProbeReply] = field(default_factory=list)
     agreed: list[StoredRow] = field(default_factory=list)
     spot_checks: int = 0
     overruled: list[Overruled] = field(default_factory=list)
@@ -147,7 +147,7 @@ async def agree(function: StepFunction, first: bytes | None, second: bytes | Non
 
 async def examine(
     prober: Prober, subjects: Sequence[Subject]
-) -> tuple[list[Finding], dict[str, str]]:
+) -> tuple[list[StepFinding], dict[str, str]]:
     """Return the findings, and the reason for each step that turns out not to be measurable."""
     findings, unmeasured = await _try_models(prober, subjects)
     rows = [(finding, finding.subject.rows[0]) for finding in findings]
@@ -165,7 +165,7 @@ async def examine(
     return measured, unmeasured
 
 
-def explain_unusable(problem: str, unusable: Sequence[Reply], total: int) -> str:
+def explain_unusable(problem: str, unusable: Sequence[ProbeReply], total: int) -> str:
     """Return the reason why a step is unmeasured if too many replies are unusable, or "".
 
     The step would otherwise look as if it were never overruled.
@@ -177,10 +177,10 @@ def explain_unusable(problem: str, unusable: Sequence[Reply], total: int) -> str
 
 async def _try_models(
     prober: Prober, subjects: Sequence[Subject]
-) -> tuple[list[Finding], dict[str, str]]:
+) -> tuple[list[StepFinding], dict[str, str]]:
     """Run each step once with both models, to see whether it calls the model that it is given."""
     requests = [
-        Request(subject.rows[0], subject.position, model)
+        ProbeRequest(subject.rows[0], subject.position, model)
         for subject in subjects
         for model in subject.models
     ]
@@ -196,7 +196,7 @@ async def _try_models(
             unmeasured[name] = "it does not call the model in ctx.voter"
     functions = prober.compiled.functions
     findings = [
-        Finding(subject, replace(functions[subject.position], key=subject.key))
+        StepFinding(subject, replace(functions[subject.position], key=subject.key))
         for subject in subjects
         if subject.step.name not in unmeasured
     ]
@@ -204,11 +204,11 @@ async def _try_models(
 
 
 async def _probe(
-    prober: Prober, rows: Sequence[tuple[Finding, StoredRow]]
-) -> list[tuple[Finding, StoredRow]]:
+    prober: Prober, rows: Sequence[tuple[StepFinding, StoredRow]]
+) -> list[tuple[StepFinding, StoredRow]]:
     """Run the second model, and return the disputes."""
     requests = [
-        Request(row, finding.subject.position, finding.subject.models.second)
+        ProbeRequest(row, finding.subject.position, finding.subject.models.second)
         for finding, row in rows
     ]
     disputes = []
@@ -222,11 +222,11 @@ async def _probe(
 
 
 async def _arbitrate(
-    prober: Prober, rows: Sequence[tuple[Finding, StoredRow]], *, is_spot_check: bool
+    prober: Prober, rows: Sequence[tuple[StepFinding, StoredRow]], *, is_spot_check: bool
 ) -> None:
     """Run the strong model, and note the stored outputs that it contradicts."""
     requests = [
-        Request(row, finding.subject.position, finding.subject.models.strong)
+        ProbeRequest(row, finding.subject.position, finding.subject.models.strong)
         for finding, row in rows
     ]
     for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):

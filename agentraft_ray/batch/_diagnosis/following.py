@@ -13,8 +13,8 @@ from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._core.compiler.versions import runs_code
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import is_same_value
-from agentraft_ray.batch._diagnosis.findings import Finding, agree
-from agentraft_ray.batch._diagnosis.prober import Prober, Request
+from agentraft_ray.batch._diagnosis.findings import StepFinding, agree
+from agentraft_ray.batch._diagnosis.prober import Prober, ProbeRequest
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
@@ -35,14 +35,14 @@ class _Change:
         is_harmful: Whether the change has reached an effect, or a step that fails or cannot run.
     """
 
-    finding: Finding
+    finding: StepFinding
     row: StoredRow
     outputs: dict[int, bytes]
     is_harmful: bool = False
 
 
-async def follow(prober: Prober, findings: Sequence[Finding]) -> None:
-    """Set `Finding.followed`. A step whose first changes all reach the result needs no more."""
+async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
+    """Set `StepFinding.followed`. A step whose first changes all reach the result needs no more."""
     pipeline = prober.compiled.pipeline
     last = len(pipeline) - 1
     parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
@@ -87,7 +87,7 @@ def _is_read(prober: Prober, change: _Change, step: int) -> bool:
 
 
 async def _run_step(
-    prober: Prober, step: int, findings: Mapping[int, Finding], changes: Sequence[_Change]
+    prober: Prober, step: int, findings: Mapping[int, StepFinding], changes: Sequence[_Change]
 ) -> None:
     """Run a step on the changed outputs, and add its output to each change if that differs."""
     declared = prober.compiled.pipeline.block[step]
@@ -98,7 +98,7 @@ async def _run_step(
     finding = findings.get(step)
     function = finding.function if finding else replace(prober.compiled.functions[step], key=None)
     replies = await prober.run(
-        [Request(change.row, step, "", change.outputs) for change in changes]
+        [ProbeRequest(change.row, step, "", change.outputs) for change in changes]
     )
     differing = list[tuple[_Change, bytes | None]]()
     for change, reply in zip(changes, replies, strict=True):
@@ -116,14 +116,14 @@ async def _run_step(
 
 
 async def _without_noise(
-    prober: Prober, finding: Finding, differing: Sequence[tuple[_Change, bytes | None]]
+    prober: Prober, finding: StepFinding, differing: Sequence[tuple[_Change, bytes | None]]
 ) -> list[tuple[_Change, bytes | None]]:
     """Return the changes after which the strong model also returns another output."""
     step = finding.subject.position
     strong = finding.subject.models.strong
-    before = await prober.run([Request(change.row, step, strong) for change, _ in differing])
+    before = await prober.run([ProbeRequest(change.row, step, strong) for change, _ in differing])
     after = await prober.run(
-        [Request(change.row, step, strong, change.outputs) for change, _ in differing]
+        [ProbeRequest(change.row, step, strong, change.outputs) for change, _ in differing]
     )
     return [
         outcome

@@ -6,7 +6,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from agentraft_ray.batch._diagnosis.findings import MIN_OVERRULED, QUIET_ROWS, explain_unusable
-from agentraft_ray.batch._diagnosis.prober import Prober, Request
+from agentraft_ray.batch._diagnosis.prober import Prober, ProbeRequest
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.pipeline import Step
 from agentraft_ray.verifier._base import Verifier
@@ -42,8 +42,9 @@ class Judged(NamedTuple):
 def with_judge(step: Step, judge: Verifier) -> Step:
     """Return a step with the judge after its own checks."""
     own = step.verifier
-    checks = [] if own is None else [*own] if isinstance(own, list | tuple) else [own]
-    return replace(step, verifier=[*checks, judge])
+    if own is None:
+        return replace(step, verifier=judge)
+    return replace(step, verifier=[*own, judge] if isinstance(own, Sequence) else [own, judge])
 
 
 async def judge_steps(
@@ -54,7 +55,7 @@ async def judge_steps(
     unmeasured = {}
     for position in positions:
         step = prober.compiled.pipeline.block[position]
-        requests = [Request(row, position, is_judged=True) for row in rows[:QUIET_ROWS]]
+        requests = [ProbeRequest(row, position, is_judged=True) for row in rows[:QUIET_ROWS]]
         replies = await prober.run(requests)
         verdicts = [reply.has_passed for reply in replies if reply.has_passed is not None]
         undecided = [reply for reply in replies if reply.has_passed is None]

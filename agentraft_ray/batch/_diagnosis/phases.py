@@ -18,7 +18,7 @@ from agentraft_ray.batch._context import BatchContext
 from agentraft_ray.batch._diagnosis.choice import Plan, add_reviews, choose_votes
 from agentraft_ray.batch._diagnosis.confirmation import grade_confirmation
 from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis
-from agentraft_ray.batch._diagnosis.findings import Finding, examine
+from agentraft_ray.batch._diagnosis.findings import StepFinding, examine
 from agentraft_ray.batch._diagnosis.following import follow
 from agentraft_ray.batch._diagnosis.forecast import describe_forecast
 from agentraft_ray.batch._diagnosis.judging import Judged, judge_steps, with_judge
@@ -60,7 +60,7 @@ class BatchDiagnosis:
     progress: Callable[[BatchStatus], None] | None
     _table: BatchTable = field(init=False)
     _drawn: RowSample = field(init=False)
-    _findings: list[Finding] = field(default_factory=list, init=False)
+    _findings: list[StepFinding] = field(default_factory=list, init=False)
     _judged: list[Judged] = field(default_factory=list, init=False)
     _probes: int = field(default=0, init=False)
     _spent: Cost = field(default=FREE, init=False)

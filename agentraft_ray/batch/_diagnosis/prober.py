@@ -21,7 +21,7 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.outcomes import read_output
 
-__all__ = ["Prober", "ProbesPaused", "Reply", "Request"]
+__all__ = ["ProbeReply", "ProbeRequest", "Prober", "ProbesPaused"]
 
 _KEY_CHARS = 24
 
@@ -30,7 +30,7 @@ class ProbesPaused(Exception):
     """A budget or an outage has stopped the probes. The message is the reason."""
 
 
-class Request(NamedTuple):
+class ProbeRequest(NamedTuple):
     """One execution of a step in a stored row.
 
     Attributes:
@@ -46,8 +46,8 @@ class Request(NamedTuple):
     is_judged: bool = False
 
 
-class Reply(NamedTuple):
-    """The outcome of a `Request`.
+class ProbeReply(NamedTuple):
+    """The outcome of a `ProbeRequest`.
 
     Attributes:
         entry: The probe's row, with its cost, its imitated effects and any error.
@@ -85,7 +85,7 @@ class Prober:
         """The diagnosed pipeline."""
         return self.experiment.runner.compiled
 
-    async def run(self, requests: Sequence[Request]) -> list[Reply]:
+    async def run(self, requests: Sequence[ProbeRequest]) -> list[ProbeReply]:
         """Return the reply to each request.
 
         Raises:
@@ -131,7 +131,7 @@ class Prober:
             return False
         return entry.status == "failed" and not (entry.cost.tokens or entry.cost.nano_usd)
 
-    async def _build_row(self, request: Request) -> InputRow:
+    async def _build_row(self, request: ProbeRequest) -> InputRow:
         row = request.row
         if row not in self._scopes:
             self._scopes[row] = await self.experiment.build_scope(row.entry)
@@ -158,14 +158,14 @@ class Prober:
                     ended[entry.key] = entry
         return ended
 
-    async def _read_reply(self, entry: Entry) -> Reply:
+    async def _read_reply(self, entry: Entry) -> ProbeReply:
         if entry.status != "succeeded":
-            return Reply(entry)
+            return ProbeReply(entry)
         client = self.experiment.runner.client
         output = entry.output
         if output is None:  # A large output is only in the log.
             output = await read_output(client, await client.logs.fold(self.table.run_id(entry)))
-        return Reply(entry, **decode_output(output))
+        return ProbeReply(entry, **decode_output(output))
 
 
 def _name_row(row_key: str, content: bytes, task: TaskRecord | None) -> InputRow:

@@ -5,14 +5,18 @@ from dataclasses import replace
 
 from agentraft_ray.batch._diagnosis.choice import Plan, list_plans, score_plan, score_step
 from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis, StepDiagnosis
-from agentraft_ray.batch._diagnosis.findings import Finding
+from agentraft_ray.batch._diagnosis.findings import StepFinding
 from agentraft_ray.batch._diagnosis.judging import Judged
 
 __all__ = ["with_plan"]
 
 
 def with_plan(
-    found: Diagnosis, findings: Sequence[Finding], judged: Sequence[Judged], plan: Plan, usd: float
+    found: Diagnosis,
+    findings: Sequence[StepFinding],
+    judged: Sequence[Judged],
+    plan: Plan,
+    usd: float,
 ) -> Diagnosis:
     """Return the diagnosis with its steps and lines. `usd` is the cost of a row."""
     unprotected = score_plan(findings, {}).usd
