@@ -9,7 +9,7 @@ from typing import NamedTuple
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
 from agentraft_ray._core.worker.output_keys import key_of
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._diagnosis.prober import Prober, ProbeReply, ProbeRequest
+from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
 from agentraft_ray.batch._diagnosis.subjects import Subject, is_same_model
 from agentraft_ray.batch._quality.answers import differing_fields
@@ -180,7 +180,7 @@ async def _try_models(
 ) -> tuple[list[StepFinding], dict[str, str]]:
     """Run each step once with both models, to see whether it calls the model that it is given."""
     requests = [
-        ProbeRequest(subject.rows[0], subject.position, model)
+        ProbeCall(subject.rows[0], subject.position, model)
         for subject in subjects
         for model in subject.models
     ]
@@ -208,7 +208,7 @@ async def _probe(
 ) -> list[tuple[StepFinding, StoredRow]]:
     """Run the second model, and return the disputes."""
     requests = [
-        ProbeRequest(row, finding.subject.position, finding.subject.models.second)
+        ProbeCall(row, finding.subject.position, finding.subject.models.second)
         for finding, row in rows
     ]
     disputes = []
@@ -226,7 +226,7 @@ async def _arbitrate(
 ) -> None:
     """Run the strong model, and note the stored outputs that it contradicts."""
     requests = [
-        ProbeRequest(row, finding.subject.position, finding.subject.models.strong)
+        ProbeCall(row, finding.subject.position, finding.subject.models.strong)
         for finding, row in rows
     ]
     for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):

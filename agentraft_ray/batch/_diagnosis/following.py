@@ -14,7 +14,7 @@ from agentraft_ray._core.compiler.versions import runs_code
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray.batch._diagnosis.findings import StepFinding, agree
-from agentraft_ray.batch._diagnosis.prober import Prober, ProbeRequest
+from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
@@ -98,7 +98,7 @@ async def _run_step(
     finding = findings.get(step)
     function = finding.function if finding else replace(prober.compiled.functions[step], key=None)
     replies = await prober.run(
-        [ProbeRequest(change.row, step, "", change.outputs) for change in changes]
+        [ProbeCall(change.row, step, "", change.outputs) for change in changes]
     )
     differing = list[tuple[_Change, bytes | None]]()
     for change, reply in zip(changes, replies, strict=True):
@@ -121,9 +121,9 @@ async def _without_noise(
     """Return the changes after which the strong model also returns another output."""
     step = finding.subject.position
     strong = finding.subject.models.strong
-    before = await prober.run([ProbeRequest(change.row, step, strong) for change, _ in differing])
+    before = await prober.run([ProbeCall(change.row, step, strong) for change, _ in differing])
     after = await prober.run(
-        [ProbeRequest(change.row, step, strong, change.outputs) for change, _ in differing]
+        [ProbeCall(change.row, step, strong, change.outputs) for change, _ in differing]
     )
     return [
         outcome

@@ -6,7 +6,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from agentraft_ray.batch._diagnosis.findings import MIN_OVERRULED, QUIET_ROWS, explain_unusable
-from agentraft_ray.batch._diagnosis.prober import Prober, ProbeRequest
+from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.pipeline import Step
 from agentraft_ray.verifier._base import Verifier
@@ -55,7 +55,7 @@ async def judge_steps(
     unmeasured = {}
     for position in positions:
         step = prober.compiled.pipeline.block[position]
-        requests = [ProbeRequest(row, position, is_judged=True) for row in rows[:QUIET_ROWS]]
+        requests = [ProbeCall(row, position, is_judged=True) for row in rows[:QUIET_ROWS]]
         replies = await prober.run(requests)
         verdicts = [reply.has_passed for reply in replies if reply.has_passed is not None]
         undecided = [reply for reply in replies if reply.has_passed is None]

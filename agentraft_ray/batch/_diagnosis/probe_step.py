@@ -54,7 +54,7 @@ class _GivenOutputs:
 def build_probe_pipeline(
     pipeline: Pipeline, spec: PlanSpec, protected: Pipeline, judge: Verifier | None = None
 ) -> Pipeline:
-    """Return the pipeline whose runs are the probes of `pipeline`. It returns a `ProbeReply`'s fields.
+    """Return the pipeline whose runs are the probes of `pipeline`. Each gives a `ProbeReply`.
 
     Args:
         pipeline: The diagnosed pipeline.

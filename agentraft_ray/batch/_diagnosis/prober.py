@@ -21,7 +21,7 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.outcomes import read_output
 
-__all__ = ["ProbeReply", "ProbeRequest", "Prober", "ProbesPaused"]
+__all__ = ["ProbeCall", "ProbeReply", "Prober", "ProbesPaused"]
 
 _KEY_CHARS = 24
 
@@ -30,7 +30,7 @@ class ProbesPaused(Exception):
     """A budget or an outage has stopped the probes. The message is the reason."""
 
 
-class ProbeRequest(NamedTuple):
+class ProbeCall(NamedTuple):
     """One execution of a step in a stored row.
 
     Attributes:
@@ -47,7 +47,7 @@ class ProbeRequest(NamedTuple):
 
 
 class ProbeReply(NamedTuple):
-    """The outcome of a `ProbeRequest`.
+    """The outcome of a `ProbeCall`.
 
     Attributes:
         entry: The probe's row, with its cost, its imitated effects and any error.
@@ -85,7 +85,7 @@ class Prober:
         """The diagnosed pipeline."""
         return self.experiment.runner.compiled
 
-    async def run(self, requests: Sequence[ProbeRequest]) -> list[ProbeReply]:
+    async def run(self, requests: Sequence[ProbeCall]) -> list[ProbeReply]:
         """Return the reply to each request.
 
         Raises:
@@ -131,7 +131,7 @@ class Prober:
             return False
         return entry.status == "failed" and not (entry.cost.tokens or entry.cost.nano_usd)
 
-    async def _build_row(self, request: ProbeRequest) -> InputRow:
+    async def _build_row(self, request: ProbeCall) -> InputRow:
         row = request.row
         if row not in self._scopes:
             self._scopes[row] = await self.experiment.build_scope(row.entry)
