@@ -239,10 +239,10 @@ def llm(
             if call is None:
                 reply = await ctx.call(ask, sent, text, name=name, kind="model")
             else:
-                if (reply := await call.send()) is not None and not needs_row(reply):
+                if (first := await call.send()) is not None and not needs_row(first):
                     await next_stage()
                     with suppress(OutputRejected):  # The journal must know a rejected reply.
-                        return read((), reply)
+                        return read((), first)
                 reply = await call.hand_over()
         data = read(await load_row() if needs_row(reply) else (), reply)
         return data if output is str else _convert_reply(data, declared, ctx)

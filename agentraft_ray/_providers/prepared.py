@@ -11,7 +11,6 @@ from typing import Any
 
 import aiohttp
 import msgspec
-from yarl import URL
 
 from agentraft_ray._providers.hooks.interception import PlainCall, send_own
 from agentraft_ray._providers.reply_size import may_exceed_limit, read_limited
@@ -40,24 +39,21 @@ class _Call(PlainCall):
     def __init__(
         self,
         session: aiohttp.ClientSession,
-        url: URL,
+        url: str,
         content: bytes,
         timeout_s: float,
         connect_s: float,
     ) -> None:
-        super().__init__("POST", str(url), session.headers, content)
+        super().__init__("POST", url, session.headers, content)
         self.timeout_s = timeout_s
         self.response = None
         self._session = session
-        self._url = url
         self._timeout = aiohttp.ClientTimeout(sock_connect=connect_s, sock_read=timeout_s)
         self._reply: bytes | None = None
 
     async def send(self) -> tuple[int, Mapping[str, str]]:
         await next_stage()
-        self.response = await self._session.post(
-            self._url, data=self.content, timeout=self._timeout
-        )
+        self.response = await self._session.post(self.url, data=self.content, timeout=self._timeout)
         return self.response.status, self.response.headers
 
     async def read(self) -> bytes:
@@ -101,7 +97,7 @@ class PreparedPost:
         self._httpx = httpx
         self._post = post
         self._request: Any = None
-        self._url = URL()
+        self._url = ""
         self._session: aiohttp.ClientSession | None = None
 
     async def send(self, body: dict[str, Any], timeout_s: float, connect_s: float) -> bytes:
@@ -140,7 +136,7 @@ class PreparedPost:
         request = await self._pass_to_sdk(200, [], b"{}")
         if self._session is None:  # Several first requests may arrive together.
             self._request = request
-            self._url = URL(str(request.url), encoded=True)
+            self._url = str(request.url)
             self._session = aiohttp.ClientSession(
                 # The batch's concurrency and the rate limits are the real limits.
                 connector=aiohttp.TCPConnector(

@@ -305,7 +305,7 @@ class RunningStep:
     def _take_wave_event(self) -> CallEvent | None:
         call = self._wave_call
         self._wave_call = None
-        return call and call.event
+        return None if call is None else call.event
 
     async def _check_requirements(self) -> None:
         """Raise NonRetryableError if any step of the run is sure to fail, before this one pays."""

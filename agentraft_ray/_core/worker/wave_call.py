@@ -41,7 +41,8 @@ class WaveCall:
         spec = self._spec
         assert spec.trace is not None
         try:
-            self._reply = await spec.fn()
+            reply: str = await spec.fn()
+            self._reply = reply
             await next_stage()
             outcome = CallOutcome(spec.encode(self._reply, self._ctx, self._limits))
         except Exception as error:  # noqa: BLE001 - the journal handles it
@@ -61,7 +62,7 @@ class WaveCall:
             kind="call",
             is_delivered=True,
         )
-        return self._reply
+        return reply
 
     async def hand_over(self) -> str:
         """Let the journal make the call, starting with the reply or error that it already has."""

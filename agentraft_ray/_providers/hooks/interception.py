@@ -185,7 +185,7 @@ async def send_own(call: PlainCall, body: Json) -> None:
     The caller must have no recorder, and the response must not be a stream.
     """
     meter = None if _is_covered() else get_inherited(current_meter)
-    request = meter and model_request(call.url, call.headers, body, is_async=True)
+    request = None if meter is None else model_request(call.url, call.headers, body, is_async=True)
     if meter is None or request is None:
         await _send(call, is_for_model=_is_covered())
         return

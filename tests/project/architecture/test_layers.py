@@ -181,7 +181,7 @@ TRAINING_METHODS = {
     "trainer.py",
 }
 # These modules belong to an extra, and are loaded on demand.
-FILE_FORMATS = {"decoders.py", "html_text.py", "pages.py", "workbook.py"}
+ON_DEMAND = {"decoders.py", "html_text.py", "pages.py", "prepared.py", "workbook.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
@@ -440,7 +440,7 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
         if (
             layer not in RAY_LAYERS | {"_cli", "serve"}
             and name not in allowed
-            and imported.file.name not in RAY_FILES | TRAINING_METHODS | FILE_FORMATS
+            and imported.file.name not in RAY_FILES | TRAINING_METHODS | ON_DEMAND
         ):
             wrong.append(str(imported))
     assert wrong == []
