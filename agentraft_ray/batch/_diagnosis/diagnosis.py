@@ -61,11 +61,13 @@ class Diagnosis:
             second model and `overruled` by the strong one, the number of `followed` outputs and of
             the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
         unmeasured: The reason for each step or field that could not be measured, by name.
-        plan: The arguments to add to each `Step`, as source code, by the step's name.
+        plan: The arguments to add to each `Step`, as source code, by the step's name. It is
+            kept if the confirmation shows a loss, so check the `gain` or the comparison's verdict.
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
         confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
-            the proportions `right_before`, `right`, `wrong` and `in_review`, and the `gain`.
+            the proportions `right_before`, `right`, `wrong` and `in_review`, the `gain`, and the
+            number of `untried` rows, which may be wrong only because a changed effect has not run.
         target: The `target` of the call.
         probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
@@ -142,7 +144,10 @@ class Diagnosis:
         for name, reason in self.unmeasured.items():
             yield one_line(f"Unmeasured: {name}, because {reason.rstrip('.')}.")
         if self.plan:
-            yield "\nAdd these arguments to the steps:"
+            if self._is_plan_worse:
+                yield "\nDo not add these arguments, because they have made the results worse:"
+            else:
+                yield "\nAdd these arguments to the steps:"
             yield from (one_line(f"  {name}: {line}") for name, line in self.plan.items())
             yield ""
             yield from self._confirmation_lines()
@@ -150,10 +155,19 @@ class Diagnosis:
             goal = "" if self.target is None else " The target was not tested."
             yield f"\nNo protection promises a gain with these models.{goal}"
         if self.steps and self.confirmed is None:
-            yield "Overruled is no error rate. Errors that the models share are invisible here."
+            yield "Overruled is no error rate, because the strong model may be wrong too."
+            yield "Errors that the models share are invisible here."
         if self.pause:
             yield one_line(f"The diagnosis is paused: {self.pause}")
             yield "Repeat it to continue. No reply is paid for twice."
+
+    @property
+    def _is_plan_worse(self) -> bool:
+        if (rates := self.confirmed) is None:
+            return self.comparison is not None and self.comparison.verdict == "worse"
+        # Reviews hold back right rows too, which is the price of a target that the batch misses.
+        misses_target = (rates.right_before.rate or 0) < (self.target or 0)
+        return rates.gain.high < 0 and not (misses_target and rates.in_review.count)
 
     def _step_lines(self) -> Iterator[str]:
         shown = [step for step in self.steps if step.followed or step.advice]
@@ -190,6 +204,12 @@ class Diagnosis:
             f"  {verdict} is confirmed: {100 * (gain.value or 0):+.0f} points of right rows "
             f"({100 * gain.low:+.0f} to {100 * gain.high:+.0f}). Intervals are 95 %."
         )
+        if rates.untried:
+            yield (
+                f"  The gain may be larger: in {format_count(rates.untried, 'row')} without a "
+                "right result, these lines change an effect. It has not run, so any step that "
+                "reads its result has received an empty value."
+            )
         if self.target is not None:
             reached = 1 - (rates.wrong.rate or 0)
             outcome = "meets" if reached >= self.target else "misses"

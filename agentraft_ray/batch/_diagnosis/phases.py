@@ -5,6 +5,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from numbers import Real
 
 from msgspec import structs
 
@@ -23,7 +24,7 @@ from agentraft_ray.batch._diagnosis.following import follow
 from agentraft_ray.batch._diagnosis.forecast import describe_forecast
 from agentraft_ray.batch._diagnosis.judging import Judged, judge_steps, with_judge
 from agentraft_ray.batch._diagnosis.probe_step import NO_CHECK, build_probe_pipeline
-from agentraft_ray.batch._diagnosis.prober import Prober, ProbesPaused
+from agentraft_ray.batch._diagnosis.prober import Prober, ProbesPaused, explain_pause
 from agentraft_ray.batch._diagnosis.ranking import with_plan
 from agentraft_ray.batch._diagnosis.stored_rows import RowSample, draw_rows
 from agentraft_ray.batch._diagnosis.subjects import Models, Subject, find_subjects, protect
@@ -102,7 +103,11 @@ class BatchDiagnosis:
             raise InvalidConfig(f"A diagnosis needs a batch, got the experiment {table.name!r}.")
         if type(self.sample) is not int or self.sample < 0:
             raise InvalidConfig(f"sample must be a number of rows or 0, got {self.sample!r}.")
-        if self.target is not None and not (0 < self.target < 1 and self.sample):
+        for role, model in self.models._asdict().items():
+            if not isinstance(model, str):
+                raise InvalidConfig(f"{role} must be the name of one model, got {model!r}.")
+        is_share = isinstance(self.target, Real) and 0 < self.target < 1
+        if self.target is not None and not (is_share and self.sample):
             raise InvalidConfig(
                 f"target must be between 0 and 1, and needs a confirmation, got {self.target!r} "
                 f"with sample={self.sample}."
@@ -225,9 +230,12 @@ class BatchDiagnosis:
             name = await experiment.run((await self._table.head()).settings, None)
             comparison = await compare_batches(client, self._table.name, name, runner.compiled)
             confirmed = await grade_confirmation(client, comparison, runner.compiled)
-            self._spent += (await BatchTable(client.logs, name).head()).cost.cost()
+            head = await BatchTable(client.logs, name).head()
+            self._spent += head.cost.cost()
         finally:
             await runner.close()
+        if comparison.pause and head.pause:
+            comparison = replace(comparison, pause=explain_pause(head.pause[0], comparison.pause))
         return replace(
             found,
             comparison=comparison,

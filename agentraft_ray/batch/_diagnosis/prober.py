@@ -8,6 +8,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._batch_table.statuses import PauseKind
 from agentraft_ray._batch_table.table import CHUNK_ROWS, BatchTable
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.compiler.versions import runs_code
@@ -21,13 +22,24 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.outcomes import read_output
 
-__all__ = ["ProbeCall", "ProbeReply", "Prober", "ProbesPaused"]
+__all__ = ["ProbeCall", "ProbeReply", "Prober", "ProbesPaused", "explain_pause"]
 
 _KEY_CHARS = 24
 
 
 class ProbesPaused(Exception):
     """A budget or an outage has stopped the probes. The message is the reason."""
+
+
+def explain_pause(kind: PauseKind | None, reason: str) -> str:
+    """Return the reason why the probes or the confirmation have paused, for the whole diagnosis."""
+    if kind != "budget":
+        return reason
+    # The table's own reason names only its part of the budget, and advises to run the batch.
+    return (
+        "Its budget does not cover another row. Pass a larger budget= (--budget), which includes "
+        "the cost so far."
+    )
 
 
 class ProbeCall(NamedTuple):
@@ -107,7 +119,8 @@ class Prober:
             status = await self.drive(self.table, chunks())
             entries = await self._read_ended(rows)
             if any(row.key not in entries for row in rows):
-                raise ProbesPaused(status.reason or await self._explain_wait())
+                reason = explain_pause(status.pause_kind, status.reason)
+                raise ProbesPaused(reason or await self._explain_wait())
         if tools := {unconfirmed_tool(entry.reason) or "" for entry in entries.values()} - {""}:
             self.experiment.confirm_tools(tools)
             self._scopes.clear()

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Pipeline, Step, Vote, keys, llm, wrap
+from agentraft_ray import Budget, Pipeline, Step, StepContext, Vote, keys, llm, wrap
 from agentraft_ray._batch_table.registry import list_batch_names
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
@@ -80,6 +80,7 @@ async def test_no_success_rate_is_printed_without_answers_and_labels_give_the_ga
         assert found.comparison
         assert (found.confirmed, found.comparison.verdict) == (None, "undecided")
         assert "Right" not in str(found)
+        assert "the strong model may be wrong" in str(found)
         assert "Errors that the models share are invisible" in str(found)
 
         audit = ComparisonAudit(coordinator.client, "sums", found.comparison.new.name)
@@ -92,6 +93,43 @@ async def test_no_success_rate_is_printed_without_answers_and_labels_give_the_ga
     assert labelled.comparison
     assert (labelled.confirmed, labelled.comparison.verdict) == (None, "better")
     assert "Right outputs: +" in str(labelled)
+
+
+@pytest.mark.parametrize("target", [None, 0.95])
+async def test_lines_that_lose_right_rows_are_not_advised(target: float | None) -> None:
+    class WorseStrongModel(Sums):
+        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+            error = model == "large" and value % 30_000 > 0
+            return {"total": value + step + error, "note": "done"}
+
+    async with finished(WorseStrongModel(1), 40) as (_, batch):
+        found = await batch.diagnose(**MODELS, target=target)
+    assert "A loss is confirmed" in str(found)
+    assert "Add these arguments" not in str(found)
+    assert "Do not add these arguments" in str(found)
+
+
+async def test_rows_that_need_the_result_of_a_new_effect_are_reported() -> None:
+    sums = Sums(1, errors={1: 0.4})
+
+    def transfer(amount: int) -> int:
+        sums.payments.append(amount)
+        return amount
+
+    async def pay(ctx: StepContext) -> int:
+        return await ctx.once("pay", transfer, ctx.outputs["s1"].total)
+
+    async with ModelServer(sums) as server:
+        pipeline = Pipeline([*sums.steps(server.base_url("openai")), Step("pay", pay)])
+        async with wrap(pipeline, store="memory", prices=PRICES) as coordinator:
+            batch = coordinator.batch(**sums.table(40)).aio
+            await batch.run()
+            found = await batch.diagnose(**MODELS)
+    assert found.confirmed
+    # The vote repairs every row, but the repaired payments cannot run.
+    repaired = 20 - found.confirmed.right_before.count
+    assert (repaired > 1, len(sums.payments)) == (True, 40)
+    assert f"The gain may be larger: in {repaired} rows" in str(found)
 
 
 async def test_healthy_pipeline_gets_no_vote_and_no_experiment() -> None:
@@ -134,6 +172,9 @@ async def test_budget_pauses_the_probes_and_the_confirmation() -> None:
             assert probed.cost.usd_at_least <= 0.042
             found = await batch.diagnose(**MODELS)
     assert (found.pause, bool(found.confirmed)) == ("", True)
+    for paused in (early, probed):
+        assert "Run the batch" not in str(paused)
+        assert "Pass a larger budget" in paused.pause
     prompts = Counter(json.dumps(request.body) for request in server.requests)
     assert {count for body, count in prompts.items() if '"small"' not in body} == {1}
 
@@ -149,6 +190,9 @@ async def test_invalid_arguments_are_rejected_before_anything_is_paid() -> None:
             ({"strong": "anthropic:large"}, "got none for|must be a dict by provider"),
             ({"sample": 200}, "at least 20 rows .* got 15 among 15"),
             ({"sample": -1}, "sample must be"),
+            ({"second": None}, "second must be the name of one model"),
+            ({"strong": [STRONG]}, "strong must be the name of one model"),
+            ({"target": "0.9", "sample": 1}, "target must be between"),
             ({"target": 0.9}, "needs a confirmation"),
         ]
         for arguments, message in cases:
