@@ -194,7 +194,8 @@ class Diagnosis:
                 yield f"  To label them: agentraft batch compare {names} --draw 80 --label"
             return
         yield f"  Right now: {_rate_text(rates.right_before)}"
-        yield f"  Right with these lines: {_rate_text(rates.right)}"
+        bound = "at least " if rates.untried else ""
+        yield f"  Right with these lines: {bound}{_rate_text(rates.right)}"
         if rates.in_review.count:
             yield f"  A human must read: {_rate_text(rates.in_review)}"
             yield f"  Wrong, and read by no human: {_rate_text(rates.wrong)}"

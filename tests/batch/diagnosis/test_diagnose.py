@@ -129,6 +129,7 @@ async def test_rows_that_need_the_result_of_a_new_effect_are_reported() -> None:
     # The vote repairs every row, but the repaired payments cannot run.
     repaired = 20 - found.confirmed.right_before.count
     assert (repaired > 1, len(sums.payments)) == (True, 40)
+    assert "Right with these lines: at least" in str(found)
     assert f"The gain may be larger: in {repaired} rows" in str(found)
 
 
