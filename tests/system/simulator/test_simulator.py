@@ -19,7 +19,7 @@ from tests.system.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[3]
 # These seeds add rare events with effects, questions and decisions.
-_RARE_SEEDS = (207, 211, 225, 243, 252, 387, 434, 473, 511, 519, 667, 1187, 1599, 1927, 2019)
+_RARE_SEEDS = (207, 211, 225, 243, 252, 290, 387, 434, 473, 511, 519, 667, 1187, 1599, 1927, 2019)
 SMOKE_SEEDS = (*range(200), *_RARE_SEEDS)
 QUICK_BUGS = (
     "act_before_persist",

@@ -53,6 +53,7 @@ async def test_batch_uses_waves(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [{"text": f"{number} Rue Neuve, Lyon, France"} for number in range(1, 5)]
     try:
         async with wrap(Step("read", prompt), store="memory") as coordinator:
+            assert (await coordinator.run(Task("", rows[0]))).success  # The server has started.
             status = await coordinator.batch(rows, name="addresses").aio.run()
     finally:
         VLLMVerifier(GRANITE).close()
