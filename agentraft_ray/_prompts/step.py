@@ -234,7 +234,7 @@ def llm(
         await next_stage()
         call = None
         if host is not None and host.runs(declared):
-            call = host.open_wave_call(specify_call(ask, (sent, text), {}, name, "model"))
+            call = host.open_wave_call(lambda: specify_call(ask, (sent, text), {}, name, "model"))
         with _untimed_model_waits(ctx):
             if call is None:
                 reply = await ctx.call(ask, sent, text, name=name, kind="model")

@@ -10,7 +10,7 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Protocol, Self
@@ -293,13 +293,13 @@ class RunningStep:
         last = StepCalled(self.call, 0, (called,), event.cost, LAST_SEQUENCE)
         return msgspec.structs.replace(event, cost=FREE, called=last)
 
-    def open_wave_call(self, spec: CallSpec) -> WaveCall | None:
+    def open_wave_call(self, specify: Callable[[], CallSpec]) -> WaveCall | None:
         """Return the step's only call, or None if the step must make it through its journal."""
         replay = self.replay
         has_history = replay.entries or replay.effects
         if not in_wave.get() or has_history or self._interceptor or self.is_evicted:
             return None
-        self._wave_call = WaveCall(self._ctx, spec, self._create_root(), self._compiled.limits)
+        self._wave_call = WaveCall(self._ctx, specify(), self._create_root(), self._compiled.limits)
         return self._wave_call
 
     def _take_wave_event(self) -> CallEvent | None:
