@@ -1,7 +1,7 @@
 """Requests whose address and headers an SDK builds once, and which aiohttp then sends.
 
-An SDK takes more CPU for a request than all other work on a row. It still builds the exception for
-each error status, so a failure looks the same either way. Only its public interface is used.
+The SDK still builds the exception for each error status, so a failure looks the same either way.
+Only its public interface is used.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

@@ -172,8 +172,8 @@ def run_sync_loop() -> EventLoopThread:
     """Return the event loop that all `run_sync` calls in this process share.
 
     The loop is never closed, because provider clients are bound to the loop that created them.
-    It runs users' steps, so it is no uvloop, whose subprocesses cannot open /dev/stdout and lack
-    options such as `process_group`.
+    It is a standard asyncio loop because it runs users' steps. Under uvloop, subprocesses cannot
+    open /dev/stdout, and options such as `process_group` are not supported.
     """
     global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
     with _creation_lock:

@@ -1,7 +1,7 @@
 """Waves, in which the rows of a batch pass each stage of their work together.
 
-Code that has just run for another row takes less CPU, and rows that end together share their writes
-to the store. These functions only change when a row's task runs, never what it does.
+Rows that end together share their writes to the store. These functions only change when a row's
+task runs, never what it does.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ _MAX_WAIT_SHARE = 0.1
 _MAX_WAIT_S = 0.25
 
 in_wave: ContextVar[bool] = ContextVar("agentraft_in_wave", default=False)
-"""Whether the current task works for a row that may wait for other rows."""
+"""Whether the current task belongs to a batch row that can be grouped into a wave."""
 
 
 @types.coroutine

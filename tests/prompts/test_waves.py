@@ -102,7 +102,7 @@ def script_faults(seed, pipeline):
 
 
 def flatten(value, path=""):
-    """Yield the path and value of each leaf that is no time."""
+    """Yield the path and value of each leaf, except timestamps and durations."""
     if isinstance(value, msgspec.Struct):
         value = {"type": type(value).__name__} | msgspec.structs.asdict(value)
     elif is_dataclass(value):

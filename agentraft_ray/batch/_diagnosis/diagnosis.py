@@ -155,7 +155,7 @@ class Diagnosis:
             goal = "" if self.target is None else " The target was not tested."
             yield f"\nNo protection promises a gain with these models.{goal}"
         if self.steps and self.confirmed is None:
-            yield "Overruled is no error rate, because the strong model may be wrong too."
+            yield "The overruled share is not an error rate: the strong model may be wrong too."
             yield "Errors that the models share are invisible here."
         if self.pause:
             yield one_line(f"The diagnosis is paused: {self.pause}")

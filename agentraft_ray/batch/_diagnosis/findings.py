@@ -100,12 +100,12 @@ class StepFinding:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether enough outputs are overruled to follow them."""
+        """Whether at least `MIN_OVERRULED` outputs were overruled."""
         return len(self.overruled) >= MIN_OVERRULED
 
     @property
     def is_harmful(self) -> bool:
-        """Whether the step is suspect, and its errors reach the result."""
+        """Whether the step is suspect and its overruled outputs affect the final result."""
         return self.is_suspect and self.harmful_share >= _MIN_FOLLOWED_SHARE
 
     @property

@@ -30,7 +30,7 @@ class Judged(NamedTuple):
 
     @property
     def is_suspect(self) -> bool:
-        """Whether enough outputs were rejected to advise the judge."""
+        """Whether the judge rejected at least `MIN_OVERRULED` outputs."""
         return self.rejected >= MIN_OVERRULED
 
     @property

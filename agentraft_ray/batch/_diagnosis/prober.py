@@ -63,7 +63,7 @@ class ProbeReply(NamedTuple):
 
     Attributes:
         entry: The probe's row, with its cost, its imitated effects and any error.
-        data: The encoded output, or None if there is no usable one.
+        data: The encoded output, or None if the probe produced no valid output.
         read: The positions of the steps whose outputs the step has read.
         has_passed: The judge's decision, or None.
     """

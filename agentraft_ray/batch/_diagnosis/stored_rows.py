@@ -105,7 +105,7 @@ async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow
     """Read the log of a row or of a probe. Raises RunExpired and RunNotFound."""
     run_id = table.run_id(entry)
     if (task := (await client.logs.tasks([run_id])).get(run_id)) is None:
-        raise RunNotFound(f"The run {run_id} is no longer stored.", run_id=run_id)
+        raise RunNotFound(f"Run {run_id} was not found in the store.", run_id=run_id)
     task = replace(entry.relocate_files(task), is_graded=False)
     row = StoredRow(entry, task, {}, {}, defaultdict(set), set())
     async for state, record in client.logs.replay(run_id):

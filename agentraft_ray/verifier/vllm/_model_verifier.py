@@ -65,8 +65,9 @@ _MIN_TIMEOUT_S = 0.001
 
 
 _Question = str | list[int]
-type _Windows = tuple[Sequence[_Question], str]  # The inputs, and a description of the omissions.
 """The text of a prompt, or its token ids."""
+
+type _Windows = tuple[Sequence[_Question], str]  # The inputs, and a description of the omissions.
 
 _Score = Callable[[Sequence[_Question]], Awaitable[Scores | VerifierFault]]
 
