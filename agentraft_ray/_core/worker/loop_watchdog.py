@@ -98,11 +98,15 @@ def _start_thread() -> None:
 def _watch_loops() -> None:
     while _watched:
         time.sleep(_CHECK_INTERVAL_S)
-        with _changing:
-            watched = list(_watched)
-        for watch in watched:
-            watch.check()
-        del watched  # Otherwise the last loop would never be garbage-collected.
+        _check_loops()
+
+
+def _check_loops() -> None:
+    """Check each loop once. A variable of the sleeping thread would keep its coordinator alive."""
+    with _changing:
+        watched = list(_watched)
+    for watch in watched:
+        watch.check()
 
 
 def _forget_loops() -> None:
