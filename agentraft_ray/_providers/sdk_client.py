@@ -173,8 +173,12 @@ class SdkClient:
 
 
 def _is_from(method: object, library: str) -> bool:
-    # A wrapper copies `__module__`, but has its own globals.
-    return type(method) is FunctionType and method.__globals__["__name__"].startswith(library)
+    if type(method) is not FunctionType:
+        return False
+    module: str = method.__globals__["__name__"]  # A wrapper copies `__module__`, but not this.
+    if module.startswith("agentraft_ray._patches."):  # The hook for MCP ignores model requests.
+        return _is_from(vars(method)["__wrapped__"], library)
+    return module.startswith(library)
 
 
 def _may_prepare(config: ProviderConfig) -> bool:

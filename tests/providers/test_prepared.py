@@ -6,6 +6,7 @@ import anthropic
 import openai
 import pytest
 
+from agentraft_ray import _patches
 from agentraft_ray._providers import ProviderConfig, generate
 from agentraft_ray._providers.prepared import PreparedPost
 from agentraft_ray._providers.sdk_client import SdkClient
@@ -98,6 +99,13 @@ async def test_tracer_sees_requests_from_its_installation_on(provider, server, p
         patch.setattr(CLIENTS[provider], "request", trace)
         await ask(provider, server.base_url(provider))
     assert (len(prepared), len(traced), len(server.requests)) == (1, 1, 2)
+
+
+async def test_own_hook_for_mcp_is_not_taken_for_a_tracer(provider, server, prepared):
+    pytest.importorskip("mcp.client.session")
+    _patches.install()
+    await ask(provider, server.base_url(provider))
+    assert len(prepared) == 1
 
 
 async def test_proxy_is_used(provider, server, prepared, monkeypatch):
