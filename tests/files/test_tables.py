@@ -12,6 +12,7 @@ import pytest
 import xlsxwriter
 
 from agentraft_ray._files.tables.base import Columns, Unreadable
+from agentraft_ray._files.tables.delimited import csv_line
 from agentraft_ray._files.tables.files import file_at, read_table
 from agentraft_ray.batch._reading.sources import open_source
 from agentraft_ray.errors import InvalidConfig
@@ -219,13 +220,86 @@ def save_sheets(hidden: int = 0, **sheets: list[list[Any]]) -> str:
     return "a.xlsx"
 
 
-@pytest.mark.parametrize(("hidden", "value"), [(0, 1), (1, 2)])
-def test_first_visible_sheet_is_read(
-    hidden: int, value: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert read(save_sheets(hidden, one=[["a"], [1]], two=[["a"], [2]])) == [{"a": value}]
-    assert ("only the first sheet of a.xlsx, 'one'" in caplog.text) == (not hidden)
-    assert len(caplog.records) == (not hidden)
+@pytest.mark.parametrize("name", ["one", "results"])
+@pytest.mark.parametrize("header", ["a", "b"])
+def test_second_table_is_named(name: str, header: str) -> None:
+    sheets = {name: [["a"], [1]], "empty": [], "two": [[header], [2]]}
+    with pytest.raises(InvalidConfig, match=rf"the sheets \['{name}', 'two'\]"):
+        read(save_sheets(**sheets))
+
+
+def test_hidden_sheets_charts_and_short_notes_are_skipped() -> None:
+    with xlsxwriter.Workbook("a.xlsx") as book:
+        chart = book.add_chart({"type": "bar"})
+        chart.add_series({"values": "=data!$A$2:$A$2"})
+        book.add_chartsheet().set_chart(chart)
+        book.add_worksheet("old").write_column(0, 0, ["a", 1])
+        book.add_worksheet("data").write_column(0, 0, ["a", 2])
+        book.add_worksheet("note").write(3, 3, "Exported in June")
+        book.get_worksheet_by_name("old").hide()
+    assert read("a.xlsx") == [{"a": 2}]
+
+
+def test_uncalculated_formula_is_named() -> None:
+    rows = [["count", "double"], [3, "=2*A2"]]
+    with pytest.raises(InvalidConfig, match="without a result in B2"):
+        read(save_sheets(one=rows))
+    book = openpyxl.Workbook()
+    book.calculation.fullCalcOnLoad = False
+    for row in [["count"], [3], ["=2*A2"]]:
+        book.active.append(row)
+    book.save("a.xlsx")
+    with pytest.raises(InvalidConfig, match="without a result in A3"):
+        read("a.xlsx")
+
+
+def test_calculated_formula_is_read() -> None:
+    with xlsxwriter.Workbook("a.xlsx") as book:
+        book.calc_on_load = False
+        sheet = book.add_worksheet()
+        sheet.write_row(0, 0, ["zero", "negative"])
+        sheet.write_formula(1, 0, "=1-1", value=0)
+        sheet.write_formula(1, 1, "=1-2", value=-1)
+    assert read("a.xlsx") == [{"zero": 0, "negative": -1}]
+
+
+@pytest.mark.parametrize("cells", ["A1:B4", "C3:D6"])
+def test_declared_total_row_is_skipped(cells: str) -> None:
+    columns = [{"header": "a", "total_string": "Totale"}, {"header": "b", "total_function": "sum"}]
+    with xlsxwriter.Workbook("a.xlsx") as book:
+        table = {"data": [["x", 4], ["y", 8]], "columns": columns, "total_row": True}
+        book.add_worksheet().add_table(cells, table)
+    assert read_cells("a.xlsx") == [["x", 4], ["y", 8]]
+
+
+def test_date_before_1900_fails_its_row() -> None:
+    book = openpyxl.Workbook()
+    for row in [["a", "b"], [dt.date(1871, 5, 9), 1], [dt.time(0), -1]]:
+        book.active.append([None, *row])
+    book.save("a.xlsx")
+    assert read_cells("a.xlsx") == [FAILED, [dt.time(0), -1]]
+
+
+@pytest.mark.parametrize(
+    "text", ['\n[\n {"a": 1}\n]', '[{"a": 1},\r\n{"a": 2}]', '[{\n"a": 1}]', '[{"a": 1}]\n']
+)
+def test_array_named_jsonl_is_named(text: str) -> None:
+    with pytest.raises(InvalidConfig, match="got an array"):
+        read("a.jsonl", text)
+
+
+@pytest.mark.parametrize(
+    ("cells", "line"),
+    [
+        (["a:\n- b\n  + c", "d"], '"a:\n- b\n  + c",d'),
+        (["a:\n- b\n-f(1)\n=2"], "\"a:\n- b\n'-f(1)\n'=2\""),
+        (["a:\n- b\n-", "&f(1);"], '"a:\n- b\n\'-","&f(1);"'),
+        (["a:\n-cmd|x\n'- b"], "\"a:\n'-cmd|x\n''- b\""),
+    ],
+)
+def test_line_of_a_list_is_escaped_only_if_it_could_call(cells: list[str], line: str) -> None:
+    assert csv_line(cells) == f"{line}\r\n"
+    assert read_cells("a.csv", csv_line("xy"[: len(cells)]) + line) == [cells]
 
 
 def test_cells_of_a_workbook_keep_their_types() -> None:

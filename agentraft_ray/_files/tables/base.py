@@ -7,6 +7,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
+from xml.etree.ElementTree import ParseError
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -23,7 +24,7 @@ __all__ = [
 ]
 
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
-DAMAGE = (ValueError, EOFError, zlib.error, OSError)
+DAMAGE = (ValueError, EOFError, zlib.error, OSError, ParseError)
 
 _TOTAL = re.compile(r"(?i)\s*((grand )?totals?|sum|(gesamt)?summe|gesamt(ergebnis)?):?\s*")
 _AMOUNT = re.compile(r"([-+\d\s.,'%$€£()]|EUR|USD|GBP|CHF)+")

@@ -38,6 +38,8 @@ _AT_START = rf"(?='*[\t\r\n]|(?:'|{_SPACE})*{_SIGN})"
 _INSIDE = rf"""(?=(?:['"]|{_SPACE})*{_SIGN})"""
 _FORMULA = re.compile(rf"^{_AT_START}|(?<=[;\t\r\n]){_INSIDE}")
 _ESCAPE = re.compile(rf"^'{_AT_START}|(?<=[;\t\r\n])'{_INSIDE}")
+# Without one of these characters, a line of a list can call no function, program or other file.
+_BULLET = re.compile(r"(?<=[\r\n]) *[-+][^(|!\uff08\uff5c\uff01\r\n]*(?:[\r\n]|\Z)")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _NEEDS_QUOTES = re.compile(r'^ |[,;\t"\r\n]')
 _QUOTED = re.compile(r'"[^"]*(?:"|\Z)')
@@ -51,13 +53,18 @@ _TITLE_LINES = 20
 _BLOCK_BYTES = 1024**2
 
 
-def escape_cell(text: str) -> str:
+def escape_cell(text: str, later_cells: Iterable[str] = ()) -> str:
     """Put an apostrophe before each part of a text that a spreadsheet could evaluate.
+
+    With another separator, the last line of the text continues in the row's `later_cells`.
 
     >>> escape_cell("=1+1"), escape_cell("a;=1+1"), escape_cell("a=1")
     ("'=1+1", "a;'=1+1", 'a=1')
     """
-    return _FORMULA.sub("'", text)
+    if not _FORMULA.search(text):
+        return text
+    line = "".join([text, *later_cells])
+    return _FORMULA.sub(lambda found: "" if _BULLET.match(line, found.start()) else "'", text)
 
 
 def unescape_cell(text: str) -> str:
@@ -67,21 +74,21 @@ def unescape_cell(text: str) -> str:
 
 def csv_line(values: Iterable[object], *, escapes: bool = True) -> str:
     """Return plain data as a line that `read_delimited` reads. Lists and records become JSON."""
+    texts = [*map(_cell_text, values)]
     cells = list[str]()
-    for value in values:
-        is_json = isinstance(value, (list, dict, bool))
-        text = (
-            json.dumps(value, ensure_ascii=False)
-            if is_json
-            else ""
-            if value is None
-            else str(value)
-        )
+    for number, text in enumerate(texts, 1):
+        cell = text
         # With another separator, a leading number merges with the next cell into a formula.
         if escapes and not (cells and _NEGATIVE_NUMBER.fullmatch(text)):
-            text = escape_cell(text)
-        cells.append('"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text)
+            cell = escape_cell(text, itertools.islice(texts, number, None))
+        cells.append('"' + cell.replace('"', '""') + '"' if _NEEDS_QUOTES.search(cell) else cell)
     return ",".join(cells) + "\r\n"
+
+
+def _cell_text(value: object) -> str:
+    if isinstance(value, (list, dict, bool)):
+        return json.dumps(value, ensure_ascii=False)
+    return "" if value is None else str(value)
 
 
 def mark_as_utf8(path: Path) -> None:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import decimal
+import itertools
 import json
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from agentraft_ray._files.tables.base import Columns, Records, TableFile, Unreadable
 from agentraft_ray._files.tables.json_arrays import array_items
 from agentraft_ray._files.tables.lines import MAX_LINE_CHARS, LongLine, open_lines, read_lines
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["read_json"]
 
 _FLOAT_DIGITS = 17  # A program that prints a float needs no more digits.
+_OPEN_ARRAY = re.compile(r"\s*\[(.*[,{])?\s*")
+_ARRAY_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
 
 
 def read_json(file: TableFile, columns: Columns, *, is_array: bool) -> Records:
@@ -22,7 +27,18 @@ def read_json(file: TableFile, columns: Columns, *, is_array: bool) -> Records:
         with open_lines(file) as text:
             yield from _parse(array_items(text), "Item", file.name, columns)
     else:
-        yield from _parse(read_lines(file), "Line", file.name, columns)
+        yield from _parse(_reject_array(read_lines(file), file.name), "Line", file.name, columns)
+
+
+def _reject_array(lines: Iterator[str], name: str) -> Iterator[str]:
+    """Return the lines, unless the file is one array, on a single line or on several."""
+    lines, ahead = itertools.tee(lines)
+    first, second, *_ = *itertools.islice(filter(str.strip, ahead), 2), "", ""
+    if _OPEN_ARRAY.fullmatch(first) or (not second and _ARRAY_OF_OBJECTS.match(first)):
+        raise InvalidConfig(
+            f"{name} must have one JSON value per line, got an array. Give it the suffix .json."
+        )
+    return lines
 
 
 def _parse(texts: Iterable[str], unit: str, name: str, columns: Columns) -> Records:

@@ -6,9 +6,9 @@ calamine allocates every cell up to the last value, so a file of 5 KB could take
 from __future__ import annotations
 
 import re
-import xml.etree.ElementTree as ET
 import zipfile
 
+from agentraft_ray._files.tables.xlsx_sheets import column_number
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["check_ods_sheets", "check_xlsx_sheet"]
@@ -19,25 +19,14 @@ _ODS_TAG = re.compile(rb"<table:(?:covered-)?table(-row|-cell|)(\s[^>]*|/?)>")
 _ODS_REPEATS = re.compile(rb'-repeated="(\d{1,9})"')
 
 
-def check_xlsx_sheet(archive: zipfile.ZipFile, sheet: str, name: str) -> None:
-    """Check one sheet of an .xlsx file. Archives with another layout pass."""
-    try:
-        # Expat limits the expansion of entities, and loads no external ones.
-        book = ET.fromstring(archive.read("xl/workbook.xml"))  # noqa: S314
-        links = ET.fromstring(archive.read("xl/_rels/workbook.xml.rels"))  # noqa: S314
-        entry = {it.get("name"): it for it in book.iterfind(".//{*}sheet")}[sheet]
-        link = {key.rpartition("}")[2]: value for key, value in entry.items()}["id"]
-        target = {it.get("Id"): it.attrib["Target"] for it in links}[link]
-        content = archive.read(target[1:] if target.startswith("/") else f"xl/{target}")
-    except KeyError, ET.ParseError:
-        return
+def check_xlsx_sheet(content: bytes, name: str) -> None:
+    """Check the XML of one sheet of an .xlsx file."""
     columns = {b"A"}
     height = 0
     for cell in _XLSX_VALUE.finditer(content):
         columns.add(cell[1])
         height = max(height, int(cell[2]))
-    # The letters of a column are digits in base 26, from A for 1.
-    width = max(sum((code - 64) * 26**at for at, code in enumerate(it[::-1])) for it in columns)
+    width = max(column_number(letters.decode()) for letters in columns)
     _check(width, height, content, name)
 
 

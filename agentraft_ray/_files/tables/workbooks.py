@@ -1,24 +1,30 @@
-"""Reads the first sheet of a workbook."""
+"""Reads the table of a workbook."""
 
-from __future__ import annotations
-
+import datetime as dt
 import io
-import logging
 import zipfile
 from collections.abc import Iterator
-from typing import Any
+from itertools import filterfalse, islice
+from typing import Any, NamedTuple
 
-from agentraft_ray._files.tables.base import Columns, Records, TableFile, is_blank, name_cells
+from agentraft_ray._files.tables.base import (
+    Columns,
+    Records,
+    TableFile,
+    Unreadable,
+    is_blank,
+    name_cells,
+)
 from agentraft_ray._files.tables.stray_cells import check_ods_sheets, check_xlsx_sheet
+from agentraft_ray._files.tables.xlsx_sheets import Doubts, XlsxSheet
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["LONG_LISTS_SHEET", "RESULTS_SHEET", "read_workbook"]
-
-_log = logging.getLogger("agentraft_ray")
-
 RESULTS_SHEET = "results"
 """The name of an export's first sheet. Its other sheets hold the items of lists."""
+
+ROW_COLUMN = "row"
+"""The start of the name of that sheet's first column, by which the items refer to their rows."""
 
 LONG_LISTS_SHEET = "long lists (JSON)"
 """A hidden sheet of an export. A row has the text that stands for a list, and its JSON in parts."""
@@ -27,43 +33,102 @@ _MAX_BYTES = 256 * 1024**2  # A sheet is read whole.
 _MAX_EXACT_FLOAT = 2**53
 
 
+class _Sheet(NamedTuple):
+    """A worksheet of calamine, and its XML if the file is an .xlsx file."""
+
+    cells: Any
+    xml: XlsxSheet | None
+
+    def rows(self) -> Iterator[list[Any]]:
+        """Return the rows from the top of the sheet, which start at its first used column."""
+        return iter(()) if self.cells.start is None else self.cells.iter_rows()
+
+    def has_table(self) -> bool:
+        """Return True if the sheet has enough rows for a header and a record."""
+        return len(list(islice(filterfalse(is_blank, self.rows()), 2))) == 2
+
+
 def read_workbook(file: TableFile, columns: Columns) -> Records:
-    """Yield the records of the first visible sheet. An empty cell is None."""
-    rows = ((number, cells) for number, cells in _read_cells(file) if not is_blank(cells))
-    if (first := next(rows, None)) is None:
-        raise InvalidConfig(f"The first sheet of {file.name} must have a header, got no cells.")
+    """Yield the records of the only visible table. An empty cell is None."""
+    sheet, long_lists = _load(file, columns)
+    rows = _read_rows(sheet, long_lists, file.name)
+    if (first := next(rows, None)) is None or isinstance(first[1], Unreadable):
+        raise InvalidConfig(f"The first sheet of {file.name} must have a header, got no names.")
     header = ["" if cell is None else str(cell) for cell in first[1]]
     yield from name_cells(rows, header, file.name, columns)
 
 
-def _read_cells(file: TableFile) -> Iterator[tuple[int, list[Any]]]:
+def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
+    """Return the sheet to read, and the JSON of an export's long lists."""
     with importing_extra("Reading a workbook", "excel"):
         import python_calamine as calamine  # noqa: PLC0415
 
-    def load(sheet_name: str) -> Any:
-        if archive is not None:
-            check_xlsx_sheet(archive, sheet_name, file.name)
-        return book.get_sheet_by_name(sheet_name, load_merged_cells=False)
+    def load(name: str) -> _Sheet:
+        if (xml := None if archive is None else XlsxSheet.read(archive, name)) is not None:
+            check_xlsx_sheet(xml.content, file.name)
+        return _Sheet(book.get_sheet_by_name(name, load_merged_cells=False), xml)
 
     try:
         data, archive = _read_file(file)
         with calamine.CalamineWorkbook.from_filelike(io.BytesIO(data)) as book:
-            visible = calamine.SheetVisibleEnum.Visible
-            names = [sheet.name for sheet in book.sheets_metadata if sheet.visible == visible]
-            sheet = load(names[0])
-            has_long_lists = LONG_LISTS_SHEET in book.sheet_names
-            list_rows = load(LONG_LISTS_SHEET).to_python() if has_long_lists else []
+            names = [
+                sheet.name
+                for sheet in book.sheets_metadata
+                if sheet.visible == calamine.SheetVisibleEnum.Visible
+                and sheet.typ == calamine.SheetTypeEnum.WorkSheet
+            ]
+            first = load(names[0])
+            unread = [] if columns.is_verbatim or _is_export(names[0], first) else names[1:]
+            if others := [name for name in unread if load(name).has_table()]:
+                raise _several_sheets_error(file.name, [names[0], *others])
+            list_rows = (
+                load(LONG_LISTS_SHEET).rows() if LONG_LISTS_SHEET in book.sheet_names else ()
+            )
     except (calamine.CalamineError, zipfile.BadZipFile, IndexError) as error:
         raise InvalidConfig(
             f"{file.name} must be a readable workbook, got: {error}. Save it without a password "
             'and without stray cells, or as "CSV UTF-8".'
         ) from error
-    if names[1:] and names[0] != RESULTS_SHEET:
-        _log.warning("Reading only the first sheet of %s, %r.", file.name, names[0])
-    long_lists = {row[0]: "".join(map(str, row[1:])) for row in list_rows}
-    if sheet.start is not None:
-        for number, cells in enumerate(sheet.iter_rows(), 1):
-            yield number, [_plain_cell(long_lists.get(cell, cell)) for cell in cells]
+    return first, {row[0]: "".join(map(str, row[1:])) for row in list_rows}
+
+
+def _is_export(name: str, sheet: _Sheet) -> bool:
+    """Return True for the first sheet of an export with lists, whose other sheets repeat them."""
+    return name == RESULTS_SHEET and str(next(sheet.rows(), [""])[0]).startswith(ROW_COLUMN)
+
+
+def _several_sheets_error(table: str, names: list[str]) -> InvalidConfig:
+    # Equal headers prove nothing: a second sheet may list the invoices that are already paid.
+    return InvalidConfig(
+        f"{table} must have its rows on the first visible sheet, got the sheets {names!r:.500}. "
+        "Copy all rows to one sheet, and hide or delete the other sheets."
+    )
+
+
+def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records:
+    """Yield the cells of the rows that are neither blank nor the declared totals of a table."""
+    totals = sheet.xml.totals if sheet.xml else []
+    doubts = sheet.xml.find_doubts() if sheet.xml else Doubts({}, set())
+    for (number, column), address in doubts.uncalculated.items():
+        if not any(number in rows and column in columns for rows, columns in totals):
+            raise InvalidConfig(
+                f"The formulas of {table} must be calculated, got one without a result in "
+                f"{address}. Open the file in a spreadsheet, recalculate it and save it."
+            )
+    for number, row in enumerate(sheet.rows(), 1):
+        left = 1 + sheet.cells.start[1]
+        cells = [_plain_cell(long_lists.get(cell, cell)) for cell in row]
+        for rows, columns in totals:
+            if number in rows:
+                cells = [None if at in columns else cell for at, cell in enumerate(cells, left)]
+        if doubts.negative and any(
+            isinstance(cell, dt.time) and (number, at) in doubts.negative
+            for at, cell in enumerate(cells, left)
+        ):
+            reason = f"Row {number} of {table} has a date before 1900. Enter that date as text."
+            yield number, Unreadable(reason, repr(cells))
+        elif not is_blank(cells):
+            yield number, cells
 
 
 def _read_file(file: TableFile) -> tuple[bytes, zipfile.ZipFile | None]:

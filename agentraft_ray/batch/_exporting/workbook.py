@@ -16,7 +16,7 @@ from typing import IO, Any
 import xlsxwriter
 from xlsxwriter.exceptions import FileCreateError
 
-from agentraft_ray._files.tables.workbooks import LONG_LISTS_SHEET, RESULTS_SHEET
+from agentraft_ray._files.tables.workbooks import LONG_LISTS_SHEET, RESULTS_SHEET, ROW_COLUMN
 from agentraft_ray.batch._columns.column_types import ITEM, ColumnType, cell_at, cell_text
 from agentraft_ray.batch._columns.schema import Record
 from agentraft_ray.batch._exporting.result_table import ResultTable
@@ -53,7 +53,7 @@ class Workbook:
         options = {"constant_memory": True, "tmpdir": self._folder.name, "use_zip64": True}
         self._book = xlsxwriter.Workbook(file, options)
         self._has_lists = any(form.type.lists())
-        number = _unique("row", [*self._inputs, *form.columns])
+        number = _unique(ROW_COLUMN, [*self._inputs, *form.columns])
         first = [number, *self._inputs] if self._has_lists else self._inputs
         try:
             self._main = _Sheet(self._book, "", form.type, first, [*self._labels, number])

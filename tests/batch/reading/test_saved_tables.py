@@ -163,6 +163,7 @@ def test_stray_cell_is_named_before_its_sheet_is_loaded(tmp_path: Path) -> None:
             sheets[0].write_column("A1", ["id", 1])
             sheets[0].write_blank("Z999999", None, book.add_format({"bold": True}))
             sheets[stray_sheet].write("E1048576", "x")
+            sheets[1].hide()
     with pytest.raises(InvalidConfig, match="column 5 and row 1,048,576"):
         records_of(tmp_path / "0.xlsx")
     assert records_of(tmp_path / "1.xlsx") == [{"id": 1}]
@@ -237,7 +238,17 @@ def test_held_rows_above_the_limit_are_rejected() -> None:
         list(hold_rows(records, "answers.csv", ["id"]))
 
 
-PIECES = [*"'\"=+-@;,\t\n \\ä東🙂a1", "\r\n", "<p>", "<r>", "</r>", "_x000D_", "&amp;", "-5", "007"]
+PIECES = [
+    *"'\"=+-@;,\t\n \\ä東🙂a1(|!",
+    "\r\n",
+    "<p>",
+    "<r>",
+    "</r>",
+    "_x000D_",
+    "&amp;",
+    "-5",
+    "007",
+]
 
 
 def awkward_text(rng: random.Random) -> str:
@@ -251,6 +262,9 @@ def test_no_cell_is_a_formula_with_any_separator(separator: str) -> None:
         line = csv_line(rng.choice([awkward_text(rng), -5, [awkward_text(rng)]]) for _ in range(3))
         for cells in csv.reader(line.splitlines(keepends=True), delimiter=separator):
             formulas = [cell for cell in cells if re.match(" *[-=+@]", cell)]
+            # A wrong separator makes a cell of each line of a list, which can call nothing.
+            if separator != "," and formulas and re.fullmatch(" *[-+][^(|!]*", cells[0]):
+                del formulas[0]
             assert all(re.fullmatch(r"-\d+", cell) for cell in formulas), line
 
 
