@@ -31,6 +31,7 @@ from agentraft_ray._core.worker.journal.scopes import Scope, current_scope
 from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
+from agentraft_ray.agents._langgraph.node_input import NodeInput
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._langgraph.updates import (
     as_node_result,
@@ -39,7 +40,6 @@ from agentraft_ray.agents._langgraph.updates import (
     is_root_state,
 )
 from agentraft_ray.agents._langgraph.values import (
-    Containers,
     fingerprint,
     with_ids,
     with_stable_ids,
@@ -282,11 +282,11 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         self._inner = inner
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
-        node = functools.partial(self._inner.invoke, input, **kwargs)
+        node = functools.partial(self._inner.invoke, **kwargs)
         return run_blocking(self._execute(node, input, config or ensure_config()))
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002
-        node = functools.partial(self._inner.ainvoke, input, **kwargs)
+        node = functools.partial(self._inner.ainvoke, **kwargs)
         return await self._execute(node, input, config or ensure_config())
 
     async def _execute(self, node: Callable[..., Any], state: Any, config: RunnableConfig) -> Any:
@@ -365,10 +365,19 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         # The argument of a `Send` is not the state.
         is_sent = config["metadata"]["langgraph_path"][0] == _SENT_TASK
         is_state = not is_sent and not isinstance(inner, Pregel | UnrecordedNode)
-        containers = Containers(state if is_state else None, invocation.channels)
+        private: NodeInput | None = None  # A replayed node needs no copy.
 
         async def call() -> Any:
-            return await with_interrupts(run, config, lambda config: maybe_await(node(config)))
+            nonlocal private
+            if is_state and not is_stateful:
+                private = NodeInput(state, invocation.channels)
+            given = state if private is None else private.state
+            return await with_interrupts(
+                run, config, lambda config: maybe_await(node(given, config))
+            )
+
+        def check(output: Any) -> None:
+            check_unchanged(run, name, private, output)
 
         async def work() -> Any:
             if run.visits is None or place is None:
@@ -386,13 +395,12 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         # The output of a subgraph or tool node follows from the recorded calls inside it.
         is_derived = isinstance(inner, Pregel | UnrecordedNode) or _only_calls_tools(inner)
         if not (is_stateful or is_derived):
-            return await _record(run, scope, name, config, work, containers, bool(tools))
+            return await _record(run, scope, name, config, work, check, bool(tools))
         if isinstance(inner, Pregel):
             run.graph_scopes.add(scope)
         with assigned(current_scope, scope):
             output = await work()
-        if not is_stateful:
-            check_unchanged(run, name, containers, output)
+        check(output)
         return output
 
 
@@ -402,7 +410,7 @@ async def _record(
     name: str,
     config: RunnableConfig,
     work: Callable[[], Any],
-    containers: Containers,
+    check: Callable[[Any], None],
     has_tools: bool,
 ) -> Any:
     """Return the output of a node, from the journal or from `work`."""
@@ -428,7 +436,7 @@ async def _record(
                 f"The output of node {name!r} cannot be recorded: {error}. Keep clients and other "
                 "resources in context=."
             )
-        check_unchanged(run, name, containers, output)
+        check(output)
         return data, is_raised, sorted(run.approved - approved)
 
     def change_update(recorded: Any, change: Callable[[Any], Any]) -> Any:
@@ -457,9 +465,9 @@ async def _record(
     return output
 
 
-def check_unchanged(run: GraphRun, node: str, containers: Containers, output: Any) -> None:
+def check_unchanged(run: GraphRun, node: str, given: NodeInput | None, output: Any) -> None:
     """Fail the step if a node has changed its input in place without returning the change."""
-    if (key := containers.undo_changes(output)) is not None:
+    if given is not None and (key := given.find_lost_change(output)) is not None:
         run.reject(
             f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy "
             "the value first."

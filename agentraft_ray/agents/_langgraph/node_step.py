@@ -37,6 +37,7 @@ from agentraft_ray.agents._langgraph.graphs import (
     graphs_within,
     invoke_graph,
 )
+from agentraft_ray.agents._langgraph.node_input import NodeInput
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.state_types import (
     check_fits_model,
@@ -44,7 +45,6 @@ from agentraft_ray.agents._langgraph.state_types import (
     list_fields,
 )
 from agentraft_ray.agents._langgraph.updates import as_returned, as_update, is_root_state
-from agentraft_ray.agents._langgraph.values import Containers
 from agentraft_ray.agents._langgraph.visits import NodeArguments
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.errors import OutputNotEncodable
@@ -106,15 +106,16 @@ def build_node_function(
         config, context = await configure(run, _as_graph_context(run, arguments))
         # The input of a subgraph, and the argument of a `Send`, are not the state.
         is_state = not isinstance(inner, Pregel) and isinstance(metadata["langgraph_path"][1], str)
-        containers = Containers(state if is_state else None, graph.channels)
+        private = NodeInput(state, graph.channels) if is_state else None
+        given = state if private is None else private.state
         with assigned(var_child_runnable_config, None):
-            final = await invoke_graph(alone, {"value": (state, metadata)}, config, context)
+            final = await invoke_graph(alone, {"value": (given, metadata)}, config, context)
         [result] = final["value"]
         update = as_update(result, is_root=is_root_state(graph.channels))
         stored = _copy_as_stored(run, key, declared, update)
         if is_state:
             check_fits_model(update, state, graph.channels)
-        check_unchanged(run, key, containers, result)
+        check_unchanged(run, key, private, result)
         return stored
 
     async def edit_files(run: GraphRun, task: NodeTask, arguments: NodeArguments) -> Any:

@@ -23,6 +23,7 @@ __all__ = [
     "as_returned",
     "as_update",
     "is_root_state",
+    "list_writes",
 ]
 
 GOTO = "__goto__"
@@ -65,6 +66,16 @@ def as_update(result: Any, *, is_root: bool) -> dict[str, Any]:
     if ROOT in fields:
         raise TypeError(f"A node must return a dict or a Command, got {type(result).__name__}.")
     return fields
+
+
+def list_writes(result: Any, *, is_root: bool) -> list[tuple[str, Any]]:
+    """Return each field that a node's result writes, with the value."""
+    pending = [as_update(result, is_root=is_root)]
+    writes: list[tuple[str, Any]] = []
+    for update in pending:
+        pending += update.get(_PARTS, ())
+        writes += update.items()
+    return writes
 
 
 def _command_as_update(command: Command[Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Encoding of graph values, stable message ids, and detection of in-place changes.
+"""Encoding of graph values, and stable message ids.
 
 LangGraph's own serializer is not used, because it turns tuples into lists and runs constructors and
 validators when it reads.
@@ -12,7 +12,7 @@ import itertools
 import operator
 import re
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -156,7 +156,8 @@ def read_fields(value: Any) -> Mapping[str, Any]:
     )
 
 
-def _reducer(channel: Any) -> Any:
+def find_reducer(channel: Any) -> Any:
+    """Return the function that combines a channel's updates, or None."""
     return (
         channel.operator
         if isinstance(channel, BinaryOperatorAggregate)
@@ -164,15 +165,16 @@ def _reducer(channel: Any) -> Any:
     )
 
 
-def _merges_messages(channel: Any) -> bool:
-    reducer = _reducer(channel)
+def merges_messages(channel: Any) -> bool:
+    """Return True if a channel replaces its messages by their ids."""
+    reducer = find_reducer(channel)
     module = getattr(getattr(reducer, "func", reducer), "__module__", None)
     return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
 
 
 def list_message_fields(channels: Mapping[str, Any]) -> list[str]:
     """Return the fields of a state that hold a conversation."""
-    return [name for name, it in channels.items() if name == "messages" or _merges_messages(it)]
+    return [name for name, it in channels.items() if name == "messages" or merges_messages(it)]
 
 
 def describe_messages(value: Any, _: object) -> object:
@@ -198,8 +200,8 @@ def _assign_message_ids(
     """
     if isinstance(value, Overwrite):
         return Overwrite(_assign_message_ids(value.value, channel, new_id))
-    merges = _merges_messages(channel)
-    if value is None or (not merges and _reducer(channel) in (None, operator.add)):
+    merges = merges_messages(channel)
+    if value is None or (not merges and find_reducer(channel) in (None, operator.add)):
         return value
 
     def assign_id(item: Any) -> Any:
@@ -217,53 +219,3 @@ def _assign_message_ids(
         )
 
     return list(map(assign_id, value)) if isinstance(value, list) else assign_id(value)
-
-
-class Containers:
-    """A snapshot of the top-level lists, dicts and sets in a node's input.
-
-    It detects in-place changes, which a replay cannot repeat.
-    """
-
-    def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
-        self._channels = channels
-        # Validation has copied the containers of a model.
-        fields = {} if isinstance(state, BaseModel) else read_fields(state)
-        self._copies = [
-            (key, value, value.copy())
-            for key, value in fields.items()
-            if key in channels and type(value) in (list, dict, set)
-        ]
-
-    def undo_changes(self, output: Any) -> str | None:
-        """Undo the in-place changes that `output` also returns as updates.
-
-        Return the name of a field with any other change, or None.
-        """
-        for key, value, before in self._copies:
-            if len(value) == len(before) and all(
-                map(operator.is_, _items(value), _items(before), strict=False)
-            ):
-                continue
-            channel = self._channels[key]
-            if key not in _written_keys(output) or not (
-                _reducer(channel) is None or _merges_messages(channel)
-            ):
-                return key
-            value.clear()
-            (value.extend if isinstance(value, list) else value.update)(before)
-        return None
-
-
-def _items(container: Any) -> Any:
-    if isinstance(container, dict):
-        return container.values()
-    if isinstance(container, list):
-        return container
-    return ()
-
-
-def _written_keys(output: Any) -> Iterator[str]:
-    parts = output if isinstance(output, (list, tuple)) else [output]
-    for part in parts:
-        yield from read_fields(part.update if isinstance(part, Command) else part)
