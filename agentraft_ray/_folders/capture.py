@@ -22,7 +22,7 @@ from agentraft_ray._folders.entries import (
     read_entry,
 )
 from agentraft_ray._folders.repository import Repository, read_gitignore
-from agentraft_ray._folders.rules import Rules, parse_patterns
+from agentraft_ray._folders.rules import Rules, in_any_case, parse_patterns
 from agentraft_ray.errors import InvalidFile
 
 
@@ -76,6 +76,7 @@ class _Listing:
         self._files: list[str] = []
         self._directories: set[str] = set()
         self._size_bytes = 0
+        self._ignores_case = {b"": False}  # The setting of each repository, by its directory.
         if (repository := Repository.around(root)) is not None:
             self._join(repository)
 
@@ -101,11 +102,11 @@ class _Listing:
         self._track([path.removeprefix(prefix) for path in tracked])
         rules = self._rules
         rules.prefix = os.fsencode(prefix)
-        rules.gitignores[b""] = repository.read_excludes()
+        self._ignores_case[b""] = repository.ignores_case
+        self._add_patterns(b"", repository.read_excludes())
         directory = b""
         for part in inner.parts:
-            own = read_gitignore(repository.top / os.fsdecode(directory))
-            rules.gitignores.setdefault(directory, []).extend(own)
+            self._add_patterns(directory, read_gitignore(repository.top / os.fsdecode(directory)))
             directory += os.fsencode(part)
             if rules.git_ignores(directory, is_directory=True):
                 # The user has asked for this directory, so the patterns that hide it do not apply.
@@ -126,11 +127,18 @@ class _Listing:
         if directory and ".git" in names and (inner := Repository.at(Path(absolute))):
             self._rules.submodules.append(key)
             self._track([directory + path for path in inner.read_tracked()])
+            self._ignores_case[key] = inner.ignores_case
             patterns += inner.read_excludes()
         if ".gitignore" in names:
             patterns += read_gitignore(absolute)
         if patterns:
-            self._rules.gitignores.setdefault(key, []).extend(patterns)
+            self._add_patterns(key, patterns)
+
+    def _add_patterns(self, directory: bytes, patterns: list[bytes]) -> None:
+        repository = max(filter(directory.startswith, self._ignores_case), key=len)
+        if self._ignores_case[repository]:
+            patterns = list(map(in_any_case, patterns))
+        self._rules.gitignores.setdefault(directory, []).extend(patterns)
 
     def _visit(self, path: str, *, is_in_ignored: bool) -> list[tuple[str, bool]]:
         """Add a file, or return a directory to visit and whether only its tracked files count."""

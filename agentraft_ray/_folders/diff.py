@@ -2,30 +2,41 @@
 
 from __future__ import annotations
 
+import base64
 import difflib
+import hashlib
 import os
 import re
+import string
+import zlib
 from collections.abc import Iterator, Sequence
 
 from agentraft_ray._folders.changes import as_text
 from agentraft_ray._folders.entries import DIRECTORY, LINK, TreeEntry, is_file, plain_digest
 
 _CONTEXT_LINES = 3
+_BINARY_LINE_BYTES = 52
+_LENGTH_LETTERS = string.ascii_uppercase + string.ascii_lowercase
 _MAX_COMPARED_LINES = 10_000  # difflib is quadratic, so a longer part is replaced as a whole.
 
 
-def diff_lines(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
-    """Yield the diff of one path. Changes that a patch cannot express start with "#"."""
+def diff_lines(
+    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool = False
+) -> Iterator[str]:
+    """Yield the diff of one path. A line that starts with "#" stands for a directory.
+
+    Unless the diff `is_patch`, such a line also stands for a file that is not UTF-8 text.
+    """
     if TreeEntry(DIRECTORY) in (old, new):
         verb = "new" if new == TreeEntry(DIRECTORY) else "deleted"
         yield f"# {verb} directory {_quote(f'b/{path}')}\n"
     old = old if is_file(old) else None
     new = new if is_file(new) else None
     if old and new and (old.mode == LINK) != (new.mode == LINK):
-        yield from _diff_file(path, old, None)
-        yield from _diff_file(path, None, new)
+        yield from _diff_file(path, old, None, is_patch=is_patch)
+        yield from _diff_file(path, None, new, is_patch=is_patch)
     elif old or new:
-        yield from _diff_file(path, old, new)
+        yield from _diff_file(path, old, new, is_patch=is_patch)
 
 
 def note_line(path: str, note: str) -> str:
@@ -40,11 +51,12 @@ def describe_entry(entry: TreeEntry | None) -> str:
     return f"{len(entry.data):,} bytes, mode {entry.mode}, digest {plain_digest(entry).hex()[:12]}"
 
 
-def _diff_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
+def _diff_file(
+    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool
+) -> Iterator[str]:
     before = as_text(old.data) if old else ""
     after = as_text(new.data) if new else ""
-    if before is None or after is None:
-        # After a header, `git apply` would create an empty file or reject the whole patch.
+    if (before is None or after is None) and not is_patch:
         yield note_line(path, f"binary, from {describe_entry(old)} to {describe_entry(new)}")
         return
     old_name = _quote(f"a/{path}")
@@ -56,12 +68,39 @@ def _diff_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Itera
         yield f"deleted file mode {old.mode}\n"
     elif new and not old:
         yield f"new file mode {new.mode}\n"
-    if before != after:
+    if before is None or after is None:
+        yield from _binary_patch(old, new)
+    elif before != after:
         end = "\t\n" if " " in path else "\n"  # The tab marks the end of the name.
         yield f"--- {old_name}{end}" if old else "--- /dev/null\n"
         yield f"+++ {new_name}{end}" if new else "+++ /dev/null\n"
         for line in _hunks(_split_lines(before), _split_lines(after)):
             yield line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
+
+
+def unappliable_lines(path: str) -> str:
+    """Return the diff of an unreadable file, because of which `git apply` rejects a whole patch."""
+    names = _quote(f"a/{path}"), _quote(f"b/{path}")
+    return "diff --git {0} {1}\nindex 0..1\nBinary files {0} and {1} differ\n".format(*names)
+
+
+def _binary_patch(old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
+    """Yield the new content as `git diff --binary` does, for a repository with SHA-1."""
+    yield f"index {_blob_id(old)}..{_blob_id(new)}\n"
+    content = new.data if new else b""
+    yield f"GIT binary patch\nliteral {len(content)}\n"
+    packed = zlib.compress(content)
+    for start in range(0, len(packed), _BINARY_LINE_BYTES):
+        part = packed[start : start + _BINARY_LINE_BYTES]
+        yield f"{_LENGTH_LETTERS[len(part) - 1]}{base64.b85encode(part, pad=True).decode()}\n"
+    yield "\n"
+
+
+def _blob_id(entry: TreeEntry | None) -> str:
+    if entry is None:
+        return "0" * 40
+    blob = b"blob %d\0%s" % (len(entry.data), entry.data)
+    return hashlib.sha1(blob, usedforsecurity=False).hexdigest()
 
 
 def _split_lines(text: str) -> list[str]:

@@ -6,17 +6,21 @@ Git itself never runs, because a repository's configuration can name programs fo
 from __future__ import annotations
 
 import contextlib
+import glob
+import io
 import os
+import re
 import struct
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from agentraft_ray._folders.rules import parse_patterns
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidFile
 
 if TYPE_CHECKING:
-    from dulwich.config import StackedConfig
+    from dulwich.config import ConfigFile, StackedConfig
 
 
 class Repository:
@@ -28,7 +32,7 @@ class Repository:
         # A worktree shares everything except its index.
         shared = _read(git_dir / "commondir").strip()
         self._common_dir = git_dir / os.fsdecode(shared)
-        self._config = _read_config(self._common_dir / "config")
+        self._config = self._read_config()
 
     @classmethod
     def at(cls, top: Path) -> Repository | None:
@@ -44,6 +48,13 @@ class Repository:
         """Return the innermost repository that contains a directory, or None."""
         return next(filter(None, map(cls.at, [directory, *directory.parents])), None)
 
+    @property
+    def ignores_case(self) -> bool:
+        """Whether patterns match in any letter case, as Git sets it on macOS and Windows."""
+        with contextlib.suppress(ValueError):
+            return bool(self._config.get_boolean((b"core",), b"ignorecase", False))
+        return False
+
     def read_excludes(self) -> list[bytes]:
         """Return the patterns of the user's global file, followed by those of info/exclude."""
         from dulwich.ignore import default_user_ignore_filter_path  # noqa: PLC0415
@@ -54,42 +65,98 @@ class Repository:
 
     def read_tracked(self) -> list[str]:
         """Return the paths in the index, relative to `top`."""
+        from dulwich.bitmap import EWAHBitmap  # noqa: PLC0415
         from dulwich.index import UnsupportedIndexFormat, read_index  # noqa: PLC0415
         from dulwich.object_format import get_object_format  # noqa: PLC0415
 
         hash_name = b"sha1"
         with contextlib.suppress(KeyError):
             hash_name = self._config.get((b"extensions",), b"objectformat")
-        names: list[bytes] = []
-        # With core.splitIndex, most entries are in a shared file.
-        for index in [self._git_dir / "index", *self._git_dir.glob("sharedindex.*")]:
-            try:
-                with contextlib.suppress(FileNotFoundError), index.open("rb") as file:
-                    entries = read_index(file, get_object_format(hash_name.decode()))
-                    names += [entry.name for entry in entries]
-            except (UnsupportedIndexFormat, AssertionError, ValueError, struct.error) as error:
-                raise InvalidFile(
-                    f"The Git index {str(index)!r} must be readable, got {error!r}. Check it with "
-                    "`git status`."
-                ) from None
+        index = self._git_dir / "index"
+        try:
+            hashes = get_object_format(hash_name.decode())
+            with index.open("rb") as file:
+                names = [entry.name for entry in read_index(file, hashes)]
+                link = _read_extension(file, b"link")
+            # With core.splitIndex, this extension names a shared index, and its deleted entries.
+            if any(shared_id := link[: hashes.oid_length]):
+                index = self._git_dir / f"sharedindex.{shared_id.hex()}"
+                shared = list(read_index(io.BytesIO(_read(index)), hashes))
+                deleted = EWAHBitmap(link[hashes.oid_length :], len(shared)).bits
+                names += [entry.name for at, entry in enumerate(shared) if at not in deleted]
+        except FileNotFoundError:
+            return []
+        except (UnsupportedIndexFormat, AssertionError, ValueError, struct.error) as error:
+            raise InvalidFile(
+                f"The Git index {str(index)!r} must be readable, got {error!r}. Check it with "
+                "`git status`."
+            ) from None
         return [os.fsdecode(name) for name in names if name]
+
+    def _read_config(self) -> StackedConfig:
+        with importing_extra("A Folder", "folders"):
+            from dulwich.config import ConfigFile, StackedConfig  # noqa: PLC0415
+        paths = [self._git_dir / "config.worktree", self._common_dir / "config"]
+        with contextlib.suppress(OSError, ValueError):
+            paths += [Path(backend.path or "") for backend in StackedConfig.default_backends()]
+        backends: list[ConfigFile] = []
+        for path in paths:
+            with contextlib.suppress(OSError, ValueError):
+                conditions = self._include_conditions(path, backends)
+                backends.append(ConfigFile.from_path(path, condition_matchers=conditions))
+        return StackedConfig(backends)
+
+    def _include_conditions(
+        self, config_file: Path, earlier: list[ConfigFile]
+    ) -> dict[str, Callable[[str], bool]]:
+        """Return the conditions of `includeIf`, as git-config(1) defines them."""
+        head = os.fsdecode(_read(self._git_dir / "HEAD")).strip()
+        branches = re.findall("^ref: refs/heads/(.*)", head)
+        urls = [
+            os.fsdecode(url)
+            for config in earlier
+            for section in config.sections()
+            if section[0] == b"remote"
+            for name, url in config.items(section)
+            if name == b"url"
+        ]
+
+        def has_git_dir(pattern: str, flags: int = 0) -> bool:
+            if pattern.startswith("./"):
+                pattern = f"{config_file.parent.resolve()}{pattern[1:]}"
+            pattern = os.path.expanduser(pattern)
+            paths = [os.path.abspath(self._git_dir), os.path.realpath(self._git_dir)]
+            return _matches(pattern if os.path.isabs(pattern) else f"/**/{pattern}", paths, flags)
+
+        return {
+            "gitdir:": has_git_dir,
+            "gitdir/i:": lambda pattern: has_git_dir(pattern, re.IGNORECASE),
+            "onbranch:": lambda pattern: _matches(pattern, branches),
+            "hasconfig:remote.*.url:": lambda pattern: _matches(pattern, urls),
+        }
+
+
+def _matches(pattern: str, names: list[str], flags: int = 0) -> bool:
+    pattern += "**" if pattern.endswith("/") else ""
+    expression = glob.translate(pattern, recursive=True, include_hidden=True)
+    return any(re.match(expression, name, flags) for name in names)
+
+
+def _read_extension(index: IO[bytes], signature: bytes) -> bytes:
+    """Return an extension of an index whose entries have been read, or b""."""
+    rest = index.read()
+    while len(rest) >= 8:
+        end = 8 + int.from_bytes(rest[4:8])
+        if rest.startswith(signature):
+            return rest[8:end]
+        rest = rest[end:]
+    return b""
 
 
 def read_gitignore(directory: str | Path) -> list[bytes]:
     """Return the patterns of a directory's .gitignore. Like Git, this follows no link."""
     file = Path(directory, ".gitignore")
     return [] if os.path.islink(file) else parse_patterns(_read(file))
-
-
-def _read_config(file: Path) -> StackedConfig:
-    with importing_extra("A Folder", "folders"):
-        from dulwich.config import ConfigFile, StackedConfig  # noqa: PLC0415
-    backends = []
-    with contextlib.suppress(OSError, ValueError):
-        backends.append(ConfigFile.from_path(file))
-    with contextlib.suppress(OSError, ValueError):
-        backends += StackedConfig.default_backends()
-    return StackedConfig(backends)
 
 
 def _read(file: Path) -> bytes:

@@ -23,6 +23,9 @@ CACHES = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache"
 
 _IGNORED_NAMES = CACHES | {"node_modules", ".venv", ".tox", ".nox", ".hg", ".svn", ".jj", ".env"}
 _IGNORED_PREFIXES = (".env.", ".agentraft", "agentraft-work-")
+_PATTERN_PART = re.compile(
+    rb"\\?(?P<letter>[a-zA-Z])|\[(?P<set>(?:\w-\w|\w)+)\]|\[(?:\[:\w+:\]|[^\]])+\]|\\."
+)
 _ENV_TEMPLATES = (".env.example", ".env.sample", ".env.template")
 
 
@@ -100,6 +103,20 @@ def parse_patterns(text: bytes) -> list[bytes]:
     with importing_extra("A Folder", "folders"):
         from dulwich.ignore import read_ignore_patterns  # noqa: PLC0415
     return list(read_ignore_patterns(io.BytesIO(text.removeprefix(b"\xef\xbb\xbf"))))
+
+
+def in_any_case(pattern: bytes) -> bytes:
+    """Return a pattern that matches both cases of each ASCII letter, as with core.ignoreCase.
+
+    >>> in_any_case(b"*.Py[co]")
+    b'*.[Pp][yY][coCO]'
+    """
+
+    def widen(part: re.Match[bytes]) -> bytes:
+        letters = part["letter"] or part["set"]
+        return b"[%s%s]" % (letters, letters.swapcase()) if letters else part[0]
+
+    return _PATTERN_PART.sub(widen, pattern)
 
 
 def as_relative_patterns(patterns: Sequence[str], root: Path) -> list[str]:

@@ -8,6 +8,8 @@ import stat
 from functools import cached_property
 from itertools import compress
 
+import msgspec
+
 from agentraft_ray._folders.entries import (
     DIRECTORY,
     SPECIAL,
@@ -16,10 +18,11 @@ from agentraft_ray._folders.entries import (
     is_valid_path,
     lstat_or_none,
     mode_of,
+    parents,
     plain_digest,
     read_entry,
 )
-from agentraft_ray._folders.rules import CACHES
+from agentraft_ray._folders.rules import CACHES, parse_patterns
 from agentraft_ray._folders.value import FolderEntries
 from agentraft_ray._util.workdirs import relocate_bytes
 from agentraft_ray.errors import InvalidFile
@@ -106,6 +109,33 @@ class Scanner:
         """Return the ignored files that had one of these sizes at the latest scan."""
         stamps = ((path, self._stamps[path]) for path in sorted(self._ignored))
         return [path for path, it in stamps if stat.S_ISREG(it[_MODE]) and it[_SIZE] in sizes_bytes]
+
+    def find_admitted_path(self) -> str | None:
+        """Return an ignored path that an edited .gitignore no longer excludes, or None."""
+        base = self._start.base
+        gitignores = dict(self._rules.gitignores)
+        for path in {*self._start.changed, *self._changes}:
+            if os.path.basename(path) == ".gitignore":
+                now = self._changes[path] if path in self._changes else self._start.get(path)
+                old, new = (parse_patterns(it.data if it else b"") for it in (base.get(path), now))
+                directory = self._rules.prefix + os.fsencode(path.removesuffix(".gitignore"))
+                captured = gitignores.get(directory, [])  # The file's own patterns come last.
+                gitignores[directory] = captured[: len(captured) - len(old)] + new
+        if gitignores == self._rules.gitignores:
+            return None
+        rules = msgspec.structs.replace(self._rules, gitignores=gitignores)
+        for path in sorted(self._ignored):
+            is_file = not stat.S_ISDIR(self._stamps[path][_MODE])
+            if (
+                is_file
+                and is_valid_path(path)
+                and not rules.ignores(path, is_directory=False)
+                and not any(
+                    rules.excludes(self._root, it, is_directory=True) for it in parents(path)
+                )
+            ):
+                return path
+        return None
 
     def _absolute(self, paths: list[str]) -> list[str]:
         return [f"{self._root}/{path}" for path in paths]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, final
 
@@ -20,7 +20,7 @@ from agentraft_ray._folders.changes import (
     pack_changes,
     unpack_changes,
 )
-from agentraft_ray._folders.diff import describe_entry, diff_lines, note_line
+from agentraft_ray._folders.diff import describe_entry, diff_lines, note_line, unappliable_lines
 from agentraft_ray._folders.entries import (
     DIRECTORY,
     Changes,
@@ -132,12 +132,12 @@ class Folder:
         return entry.data
 
     def diff(self) -> str:
-        """Return all changes since the capture, in the format of `git diff`.
+        """Return all changes since the capture, in the format of `git diff --binary`.
 
-        `git apply` accepts the changes of links and UTF-8 text files. Other files and directories
-        each have one line that starts with "#".
+        As in Git, the paths start at the top of the repository. A new or deleted directory has one
+        line that starts with "#", which `git apply` skips.
         """
-        return "".join(_diff(self, reads_base=self._base.is_readable))
+        return "".join(_patch(self))
 
     def write_to(self, path: str | os.PathLike[str]) -> None:
         """Write all files to a directory. After an error, the directory is left empty.
@@ -225,6 +225,11 @@ class FolderEntries(Mapping[str, TreeEntry]):
     def __init__(self, base: Archive, changes: Mapping[str, PathChange]) -> None:
         self.base = base
         self._changed = {path: it.new for path, it in changes.items()}
+
+    @property
+    def changed(self) -> Iterable[str]:
+        """The paths that differ from the base."""
+        return self._changed.keys()
 
     def mode(self, path: str) -> str:
         """Return the mode of an entry without expanding it."""
@@ -388,25 +393,35 @@ def describe(folder: Folder) -> str:
         touched.append(f"and {more:,} more")
     return (
         f"A folder ({folder.digest[:12]}). The step {folder._steps[-1]!r} has changed {touched}. "
-        f"All changes since its capture:\n{''.join(_diff(folder, reads_base=False))}"
+        f"All changes since its capture:\n{show_changes(folder)}"
     )
 
 
-def _diff(folder: Folder, *, reads_base: bool) -> Iterator[str]:
-    for path in folder._changes:
-        yield from diff_path(folder, path, reads_base=reads_base)
+def show_changes(folder: Folder) -> str:
+    """Return the diff for a reader, with one line for each binary file. This reads no base."""
+    return "".join(line for path in folder._changes for line in diff_path(folder, path))
 
 
-def diff_path(folder: Folder, path: str, *, reads_base: bool) -> Iterator[str]:
-    """Yield the diff of one changed path. Only with `reads_base` is it always a valid patch."""
+def _patch(folder: Folder) -> Iterator[str]:
+    base = folder._base.open() if folder._changes and folder._base.is_readable else None
+    prefix = "" if base is None else os.fsdecode(base.rules.prefix)
+    for path, change in folder._changes.items():
+        if base is not None:
+            yield from diff_lines(prefix + path, base.get(path), change.new, is_patch=True)
+        elif change.old_digest:
+            yield unappliable_lines(path)
+        else:
+            yield from diff_lines(path, change.old, change.new, is_patch=True)
+
+
+def diff_path(folder: Folder, path: str) -> Iterator[str]:
+    """Yield the diff of one changed path for a reader. It need not be a valid patch."""
     old, new, old_digest, was_binary = folder._changes[path]
     if not old_digest:
         yield from diff_lines(path, old, new)
-    elif reads_base and not was_binary:
-        yield from diff_lines(path, folder._base.open()[path], new)
     else:
         before = "binary" if was_binary else "too large to show"
         yield note_line(path, f"was {before}, and is now {describe_entry(new)}")
         # A check must see every text that a step has written.
-        if not reads_base and new is not None and as_text(new.data):
+        if new is not None and as_text(new.data):
             yield from diff_lines(path, TreeEntry(new.mode), new)

@@ -81,7 +81,7 @@ def _file_diff(
         notes.append("executable" if new.mode == EXECUTABLE else "an ordinary file now")
     lines: list[str] = []
     is_complete, is_in_hunk = True, False
-    for ended in diff_path(folder, path, reads_base=False):
+    for ended in diff_path(folder, path):
         is_in_hunk = ended.startswith("@@") or (is_in_hunk and not ended.startswith("diff"))
         if ended.startswith("#"):
             note = ended.rpartition(": ")[2] if is_file(old) or is_file(new) else "empty directory"

@@ -11,6 +11,7 @@ import pytest
 
 from agentraft_ray import Folder
 from agentraft_ray._folders import applying
+from agentraft_ray._folders.value import show_changes
 from agentraft_ray.errors import FolderConflict, InvalidConfig
 from tests.folders.test_capture import ODD_NAMES
 from tests.folders.trees import append, edited, git, needs_git, tree_of, write
@@ -44,16 +45,15 @@ async def test_apply_equals_the_edits_and_is_safe_to_repeat(mixed: Path, tmp_pat
 
 
 @needs_git
-async def test_git_applies_the_diff_and_skips_binary_files(mixed: Path, tmp_path: Path) -> None:
+async def test_git_applies_the_diff_with_its_binary_files(mixed: Path, tmp_path: Path) -> None:
     write(mixed, {"long": "".join(f"{it}\n" for it in range(30_000)), "old.bin": b"\0"})
 
     def change(root: Path) -> None:
         change_everything(root)
         write(root, {"long": f"first\n{(root / 'long').read_text()}last"})
+        write(root, {"new.bin": b"\0\1", "old.bin": b"\0\2"})
 
-    folder = await edited(
-        mixed, lambda root: change(write(root, {"new.bin": b"\0\1", "old.bin": b"\0\2"}))
-    )
+    folder = await edited(mixed, change)
     change(expected := shutil.copytree(mixed, tmp_path / "expected", symlinks=True))
     git(mixed, "apply", stdin=folder.diff().encode())
     assert tree_of(mixed) == tree_of(expected)
@@ -266,10 +266,10 @@ async def test_diff_omits_the_equal_lines_between_changes(shop: Path) -> None:
     )
 
 
-async def test_diff_names_files_as_git_does_and_omits_former_binary_ones(shop: Path) -> None:
+async def test_shown_diff_names_files_as_git_does_and_omits_former_binary_ones(shop: Path) -> None:
     new = {"a b": "x\n", 'c"': "", "d\\": "", "data": "text\n"}
     folder = await edited(write(shop, {"data": b"\0"}), lambda root: write(root, new))
-    *lines, note = folder.diff().splitlines()
+    *lines, note = show_changes(folder).splitlines()[:11]
     assert lines == [
         *("diff --git a/a b b/a b", "new file mode 100644", "--- /dev/null", "+++ b/a b\t"),
         *("@@ -0,0 +1 @@", "+x", r'diff --git "a/c\"" "b/c\""', "new file mode 100644"),

@@ -296,3 +296,79 @@ def test_absolute_link_is_refused_even_if_it_stays_inside(shop: Path) -> None:
     (shop / "alias").symlink_to(shop / "price.txt")
     with pytest.raises(InvalidFile, match="'alias' must be relative"):
         Folder(shop)
+
+
+@needs_git
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "gitdir:{}/",
+        "gitdir:repo/",
+        "gitdir:./repo/.git",
+        "gitdir/i:REPO/",
+        "gitdir:other/",
+        "onbranch:work/",
+        "onbranch:main",
+        "hasconfig:remote.*.url:https://example.com/**",
+    ],
+)
+def test_conditional_settings_agree_with_git(tmp_path: Path, condition: str) -> None:
+    write(
+        tmp_path,
+        {
+            "gitconfig": f'[includeIf "{condition.format(tmp_path)}"]\npath = work.conf',
+            "work.conf": f"[core]\nexcludesFile = {tmp_path}/work.ignore",
+            "work.ignore": "*.pem",
+        },
+    )
+    root = write(tmp_path / "repo", {"deploy.pem": "key", "app.py": ""})
+    git(root, "init", "-q", "-b", "work/june")
+    git(root, "remote", "add", "origin", "https://example.com/shop/app")
+    assert Folder(root).paths() == listed_by_git(root)
+
+
+@needs_git
+@pytest.mark.parametrize("ignores_case", ["true", "false"])
+def test_letter_case_agrees_with_git(tmp_path: Path, ignores_case: str) -> None:
+    names = ["a.PEM", "Keys/a", "b.PYC", "c.pyx", "Id_1", "app/KEEP.pem", "app/D.LOG"]
+    patterns = {".gitignore": "*.pem\nkeys/\n*.py[a-c]\nid_[[:digit:]]\n!keep.*"}
+    root = write(
+        tmp_path / "repo", dict.fromkeys(names, "") | patterns | {"app/.gitignore": "*.log"}
+    )
+    git(root, "init", "-q")
+    git(root, "config", "core.ignoreCase", ignores_case)
+    assert Folder(root).paths() == listed_by_git(root)
+    assert Folder(root / "app").paths() == listed_by_git(root / "app")
+
+
+@needs_git
+def test_file_that_has_left_a_split_index_is_ignored(tmp_path: Path) -> None:
+    files = {f"{number}.pem": "key" for number in range(70)}
+    root = committed(tmp_path / "repo", {".gitignore": "*.pem", **files})
+    git(root, "update-index", "--split-index")
+    git(write(root, {"2.pem": "new key", "new.pem": "key"}), "add", "-f", ".")
+    git(root, "rm", "--cached", "-q", "0.pem", "9.pem")
+    assert Folder(root).paths() == listed_by_git(root)
+
+
+@needs_git
+@pytest.mark.parametrize("place", [".", "billing"])
+async def test_git_applies_the_whole_patch_of_a_package(tmp_path: Path, place: str) -> None:
+    root = committed(tmp_path / "repo", {"billing/tax.py": "16\n", "other.py": ""})
+    package = write(root / "billing", {"words.properties": b"Gr\xfc\xdf\n", "old.bin": b"\0"})
+    files = {
+        "tax.py": b"19\n",
+        "words.properties": b"Tsch\xfcss\n",
+        "logo.png": random.Random(0).randbytes(1_000),
+    }
+    folder = await edited(package, lambda copy: (write(copy, files) / "old.bin").unlink())
+    git(root / place, "apply", stdin=folder.diff().encode())
+    assert tree_of(package) == {name: ("file", data) for name, data in files.items()}
+
+
+async def test_file_that_only_an_edited_rule_admits_is_named(tmp_path: Path) -> None:
+    root = write(tmp_path / "repo", {".gitignore": "lib/\n*.log", "web/app.js": ""})
+    rules = {".gitignore": "/lib/\n*.log", "lib/built.js": "", "web/lib/a.log": ""}
+    assert (await edited(root, lambda copy: write(copy, rules))).changed == [".gitignore"]
+    with pytest.raises(AssertionError, match=r"would lose 'web/lib/money\.js'"):
+        await edited(root, lambda copy: write(copy, rules | {"web/lib/money.js": ""}))

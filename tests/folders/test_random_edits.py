@@ -110,8 +110,8 @@ class Scenario:
         return tree_of(target)
 
 
-def text_files(tree: dict[str, tuple[str, bytes]], binary: set[str]) -> dict[str, Any]:
-    return {path: it for path, it in tree.items() if it[0] != "directory" and path not in binary}
+def files_in(tree: dict[str, tuple[str, bytes]]) -> dict[str, Any]:
+    return {path: it for path, it in tree.items() if it[0] != "directory"}
 
 
 def check_folder(folder: Folder, scenario: Scenario, start: Path, scratch: Path) -> None:
@@ -120,17 +120,12 @@ def check_folder(folder: Folder, scenario: Scenario, start: Path, scratch: Path)
     assert tree_of(scratch / "written") == expected
     folder.apply_to(applied := shutil.copytree(start, scratch / "applied", symlinks=True))
     assert tree_of(applied) == expected
-    binary = {it for tree in (tree_of(start), expected) for it in tree if b"\0" in tree[it][1]}
     patched = shutil.copytree(start, scratch / "patched", symlinks=True)
-    for path in binary:  # A binary file is not in the patch, and may be in the way of a text.
-        is_file = (patched / path).is_file() and not (patched / path).is_symlink()
-        if is_file and path in folder.changed:
-            clear(patched / path)
     for parent, _, _ in os.walk(patched, topdown=False):  # Git knows no empty directories either.
         if not os.listdir(parent) and parent != str(patched):
             os.rmdir(parent)
     git(patched, "apply", stdin=folder.diff().encode())
-    assert text_files(tree_of(patched), binary) == text_files(expected, binary)
+    assert files_in(tree_of(patched)) == files_in(expected)
 
 
 @needs_git

@@ -13,13 +13,19 @@ from pathlib import PurePosixPath
 from agentraft_ray._folders.entries import LINK, TreeEntry, is_file
 from agentraft_ray._folders.rules import matching_paths
 from agentraft_ray._folders.running.dependencies import find_dependencies
+from agentraft_ray._folders.running.named_files import find_named_files, uses_make
 from agentraft_ray._folders.value import Folder, entries_of, original_path
 
+_USUAL_TESTS = (
+    *("test/", "tests/", "__tests__/", "spec/", "test.*", "tests.py", "test_*.*", "*_test.*"),
+    *("*.test.*", "*.spec.*", "*_spec.rb", "*.snap"),
+)
 # Test runners load these files without being told to, and each can skip or replace the tests.
 _RUNNER_FILES = (
     *("conftest.py", "pytest.ini", ".pytest.ini", "pytest.toml", ".pytest.toml", "tox.ini"),
     *("noxfile.py", "sitecustomize.py", "usercustomize.py", "*.pyc", "*.dist-info/", "*.egg-info/"),
-    *("jest.config.*", "vitest.config.*", "vitest.workspace.*", "ava.config.*", ".mocharc*"),
+    *("jest.config.*", "vite.config.*", "vitest.config.*", "vitest.workspace.*", "ava.config.*"),
+    ".mocharc*",
     *(".npmrc", ".rspec", ".cargo/", ".python-version", ".tool-versions", "rust-toolchain*"),
 )
 _MAKEFILES = ("GNUmakefile", "makefile", "Makefile")
@@ -45,16 +51,19 @@ def find_protected_changes(
 ) -> list[str]:
     """Return the changed paths that `patterns` match, or that decide how the tests run.
 
-    A pattern that starts with "!" allows a path, whatever protects it.
+    A pattern that starts with "!" allows a path, whatever protects it. Without any other pattern,
+    the existing files with the usual names of tests are protected.
     """
     old, new = entries_of(before), entries_of(after)
     candidates = sorted({*before.changed, *after.changed})
     changed = [path for path in candidates if old.get(path) != new.get(path)]
     protecting, allowing = _split(patterns)
     named = _named_files(command, old, str(original_path(after)))
-    uses_make = any("make" in os.path.basename(word).split() for word in command)
-    runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make else ())]
-    found = {*matching_paths([*protecting, *runner_files], changed), *named.intersection(changed)}
+    runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make(command) else ())]
+    guarded = changed if protecting else [path for path in changed if is_file(old.get(path))]
+    protecting = protecting or list(_USUAL_TESTS)
+    found = {*matching_paths(protecting, guarded), *matching_paths(runner_files, changed)}
+    found.update(named.intersection(changed))
     if added := [path for path in changed if path not in old]:
         tests = matching_paths(protecting, (path for path in old if path.endswith(".py")))
         found.update(_shadowing_modules(added, old, {*tests, *named}))
@@ -74,7 +83,8 @@ def find_deleted_tests(folder: Folder, patterns: Sequence[str]) -> list[str]:
         if _has_content(entries.base.get(path)) and not _has_content(entries.get(path))
     ]
     protecting, allowing = _split(patterns)
-    return sorted({*matching_paths(protecting, deleted)} - {*matching_paths(allowing, deleted)})
+    tests = matching_paths(protecting or _USUAL_TESTS, deleted)
+    return sorted(set(tests).difference(matching_paths(allowing, deleted)))
 
 
 def find_replaced_dependencies(folder: Folder) -> list[str]:
@@ -105,11 +115,14 @@ def _is_link(entry: TreeEntry | None) -> bool:
 def _named_files(
     command: Sequence[str], entries: Mapping[str, TreeEntry], original: str
 ) -> set[str]:
-    """Return the command's program, and the script that an interpreter runs, if they are files."""
-    is_interpreter = os.path.basename(command[0]).startswith(("python", "sh", "bash", "node"))
-    words = command[: 2 if is_interpreter else 1]
-    paths = (os.path.relpath(os.path.join(original, word), original) for word in words)
-    return {path for path in paths if is_file(entries.get(path))}
+    """Return the command's scripts and settings, except files that also list dependencies."""
+
+    def find_file(word: str) -> str | None:
+        path = os.path.relpath(os.path.join(original, word), original)
+        return path if is_file(entries.get(path)) else None
+
+    named = find_named_files(command, find_file)
+    return {path for path in named if os.path.basename(path) not in _SETTINGS_READERS}
 
 
 def _shadowing_modules(

@@ -378,6 +378,6 @@ async def test_the_workdir_is_writable_below_a_readable_directory(
 
 async def test_a_script_of_the_folder_cannot_grant_an_interpreter(repo: Path, home: Path) -> None:
     write(home, {"private/tool": "#!/bin/sh\n", "repo/run": f"#!{home}/private/tool"})
-    check = CommandVerifier(["./run"])
+    check = CommandVerifier(["./run"], protect=[])
     hint = await hint_for(repo, check, {"run": "#!/bin/sh\nls ~; false"})
     assert hint.splitlines()[1:] == ["repo"]

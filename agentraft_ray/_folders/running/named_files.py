@@ -1,0 +1,87 @@
+"""The files of a folder that a command names as its script or as its settings."""
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+
+# These programs run the program or the script that one of their arguments names.
+_LAUNCHER = re.compile(
+    r"(python|pypy|node|bun|deno|tsx|ruby|perl|php|(ba|da|z)?sh)[\d.]*"
+    r"|env|exec|nice|time|timeout|xvfb-run|source|\.|uv|poetry|pdm|pipenv|hatch|npx|bundle|coverage"
+)
+_LAUNCHER_ARGUMENT = re.compile(r"-.*|run|\w+=.*|[\d.]+[smh]?")
+_OPTIONS_WITH_VALUE = "-W -X -o -eo -euo -r --require --import --with --group --extra".split()
+_SYNTAX_CHECKS = ("--check", "-n")  # The script that follows is the subject of the check.
+_SHELL_SEPARATOR = re.compile(r"[;&|(){}]+|do|then|else|if")
+_SETTINGS_OPTION = re.compile(r"--[\w-]*(conf|rc|settings|setup|require|project)[\w-]*")
+_SETTINGS_NAME = re.compile(r".*(conf.*|rc|\.(ini|cfg|toml|json|ya?ml))")
+
+
+def find_named_files(command: Sequence[str], find_file: Callable[[str], str | None]) -> set[str]:
+    """Return a command's scripts and settings, but not the files that it only examines.
+
+    Args:
+        command: The program and its arguments.
+        find_file: Returns the folder's path for a word, or None if the word is not a file.
+    """
+    words = list(_split_words(command))
+    named = map(find_file, [*_list_scripts(words, find_file), *_list_settings(words)])
+    return set(filter(None, named))
+
+
+def uses_make(command: Sequence[str]) -> bool:
+    """Return True if a command runs `make`, directly or in a shell."""
+    return "make" in map(os.path.basename, _split_words(command))
+
+
+def _split_words(command: Sequence[str]) -> Iterator[str]:
+    """Yield the words of a command, with those of the text that it passes to a shell."""
+    has_shell = False
+    for option, word in pairwise(["", *command]):
+        has_shell |= os.path.basename(word) in ("sh", "bash", "dash", "zsh")
+        if not (has_shell and re.fullmatch(r"-[a-z]*c", option)):
+            yield word
+            continue
+        lexer = shlex.shlex(word.replace("\n", "\n;"), posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        try:
+            yield from [";", *lexer]
+        except ValueError:  # A here-document may have an unpaired quote.
+            yield from word.split()
+
+
+def _list_scripts(words: Sequence[str], find_file: Callable[[str], str | None]) -> Iterator[str]:
+    expects_script = True
+    for previous, word in pairwise(["", *words]):
+        if _SHELL_SEPARATOR.fullmatch(word):
+            expects_script = True
+        elif not expects_script:
+            continue
+        elif previous == "-m":
+            module = word.replace(".", "/")
+            yield from (f"{module}.py", f"{module}/__main__.py")
+            expects_script = word == "coverage"
+        elif word in _SYNTAX_CHECKS:
+            expects_script = False
+        elif find_file(word):
+            yield word
+            expects_script = previous in _OPTIONS_WITH_VALUE
+        else:
+            expects_script = bool(
+                previous in _OPTIONS_WITH_VALUE
+                or _LAUNCHER.fullmatch(os.path.basename(word))
+                or _LAUNCHER_ARGUMENT.fullmatch(word)
+            )
+
+
+def _list_settings(words: Sequence[str]) -> Iterator[str]:
+    for previous, word in pairwise(["", *words]):
+        option, value = word.split("=", 1) if re.match("-.*=", word) else (previous, word)
+        is_makefile = option in ("-f", "--file", "--makefile") and "make" in words
+        is_short = option in ("-c", "-p") and _SETTINGS_NAME.fullmatch(value)
+        if is_makefile or is_short or _SETTINGS_OPTION.fullmatch(option):
+            yield value
+        elif word.startswith("@"):  # This file has further arguments.
+            yield word[1:]

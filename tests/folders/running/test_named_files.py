@@ -1,0 +1,54 @@
+"""The files that a check protects without being told."""
+
+import shlex
+
+import pytest
+
+from agentraft_ray._folders.running.named_files import find_named_files
+from agentraft_ray.verifier import CommandVerifier
+from tests.folders.running.projects import hint_for, write
+
+FILES = {"check.py", "run.sh", "calc.py", "calc.c", "ci.ini", "ci.mk", "vite.ci.config.js", "args"}
+
+
+@pytest.mark.parametrize(
+    ("command", "named"),
+    [
+        ("python -u -W error check.py calc.py", "check.py"),
+        ("env CI=1 timeout 60 uv run --with rich python3.14 check.py", "check.py"),
+        ("python -m coverage run check.py", "check.py"),
+        ("python -m check", "check.py"),
+        ("bash -ec 'mypy calc.py && ./run.sh\npython check.py'", "check.py run.sh"),
+        ("pytest -c ci.ini @args calc.py", "args ci.ini"),
+        ("npx vitest --config=vite.ci.config.js", "vite.ci.config.js"),
+        ("make -f ci.mk test", "ci.mk"),
+        ("uv run --frozen mypy --strict calc.py", ""),
+        ("python -m doctest calc.py", ""),
+        ("gcc -c calc.c", ""),
+        ("bash -n run.sh", ""),
+    ],
+)
+def test_scripts_and_settings_are_found(command, named):
+    def find_file(word):
+        return name if (name := word.removeprefix("./")) in FILES else None
+
+    assert sorted(find_named_files(shlex.split(command), find_file)) == named.split()
+
+
+@pytest.mark.parametrize(
+    ("protect", "change", "is_rejected"),
+    [
+        (None, {"tests/test_calc.py": "edited"}, True),
+        (None, {"web/add.test.js": None}, True),
+        (None, {"conftest.py": "new"}, True),
+        (None, {"vite.config.js": "new"}, True),
+        (None, {"tests/test_new.py": "new", "calc.py": "edited"}, False),
+        (["!web/"], {"web/add.test.js": "edited"}, False),
+        (["!web/"], {"tests/test_calc.py": "edited"}, True),
+        ([], {"tests/test_calc.py": "edited", "conftest.py": "new"}, False),
+    ],
+)
+async def test_existing_tests_are_protected_by_default(repo, protect, change, is_rejected):
+    write(repo, {"tests/test_calc.py": "test", "web/add.test.js": "test"})
+    hint = await hint_for(repo, CommandVerifier(["true"], protect=protect, sandbox=False), change)
+    assert ("must not change" in (hint or "")) == is_rejected
