@@ -23,6 +23,7 @@ from agentraft_ray._core.protocol.state.waits import OpenWait, correctable
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._quality.own_outputs import is_untouched
 from agentraft_ray.batch._rows.outcomes import (
     CORRECTION_PENDING,
@@ -31,6 +32,7 @@ from agentraft_ray.batch._rows.outcomes import (
     read_output,
     refresh,
 )
+from agentraft_ray.batch._rows.right_answers import without_value
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._corrections import correction
 from agentraft_ray.client._decisions import RunDecisions, deliver, send_decision
@@ -194,17 +196,36 @@ async def apply_unchecked(client: Client, table: BatchTable, compiled: CompiledP
         with contextlib.suppress(RunExpired, RunNotFound, WaitEnded):
             async with _updating_row(client, table.run_id(entry)):
                 run = await RunDecisions.read(client.logs, table.run_id(entry))
-                await _apply_unchecked(client, run, compiled)
+                invalid = await _apply_unchecked(client, run, compiled)
+            if invalid:
+                entry = await table.update(position, partial(_without_values, invalid))
+                await (await Grader.of(client, table, compiled)).grade_row(entry)
         await table.transact(partial(unlist, position))
 
 
-async def _apply_unchecked(client: Client, run: RunDecisions, compiled: CompiledPipeline) -> None:
-    for entered in filter(is_unchecked_correction, run.state.objections()):
+async def _apply_unchecked(
+    client: Client, run: RunDecisions, compiled: CompiledPipeline
+) -> list[bytes]:
+    """Apply a run's unchecked corrections, and return the encoded values that are invalid."""
+    state = run.state
+    invalid = []
+    for entered in filter(is_unchecked_correction, state.objections()):
+        result = run.to_correct()
         try:
-            made = await _build_correction(client, run.state, run.to_correct(), entered, compiled)
+            made = await _build_correction(client, state, result, entered, compiled)
         except InvalidConfig as error:
             made = replace(entered, needs_approval=True, note=f"The value is invalid: {error}")
+            invalid.append(
+                await payload_data(client.logs, state.run_id, entered.output, result.position)
+            )
         await _amend(client, run, [made])
+    return invalid
+
+
+def _without_values(invalid: list[bytes], _: Head, entry: Entry) -> Entry:
+    """Return a row whose right answer is none of the values. Its outputs keep their labels."""
+    answer = entry.right_answer()
+    return without_value(entry) if answer is not None and answer.value in invalid else entry
 
 
 @contextlib.asynccontextmanager

@@ -19,6 +19,7 @@ __all__ = [
     "list_effects",
     "with_added",
     "with_reviewed",
+    "without_value",
 ]
 
 _MARK_BYTES = 12
@@ -58,6 +59,13 @@ def with_reviewed(entry: Entry, value: bytes, at: float) -> Entry:
     if known is not None and known.at >= at:
         return entry
     return add_label(entry, value, {}, source="review", at=at)
+
+
+def without_value(entry: Entry) -> Entry:
+    """Return a row without the value that a human has entered for its last step."""
+    supplied = _get_supplied(entry, LAST_STEP, entry.content)
+    human = supplied.human and supplied.human.with_value(None)
+    return _with_supplied(entry, LAST_STEP, replace(supplied, human=human))
 
 
 def add_label(

@@ -73,6 +73,7 @@ async def test_invalid_value_without_the_pipeline_stays_in_the_reason() -> None:
     row = await job.row()
     assert (row.output, row.cause) == (Receipt(total=70), "LabelledWrong:read")
     assert "invalid" in row.reason
+    assert row.answer is None
 
 
 @pytest.mark.parametrize("has_pipeline", [True, False])
