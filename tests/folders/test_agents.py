@@ -181,3 +181,25 @@ async def test_files_match_the_conversation_after_a_rejection(shop: Path, make_a
 
     folder = await output_of([Step("fix", make_agent(), verifier=check)], job(shop))
     assert folder.read("log.txt") == b"abc"
+
+
+@pytest.mark.parametrize(
+    "make_agent", [with_pydantic_ai, with_strands, with_plain_loop], indirect=True
+)
+async def test_rejected_edits_do_not_ship(shop: Path, server: ModelServer, make_agent: Any) -> None:
+    def edit_one_file(request: Any) -> Reply:
+        messages = request.body["messages"]
+        [root] = set(re.findall(r"<(/[^>]*)>", json.dumps(messages)))
+        name = "log.txt" if "the log" in json.dumps(messages) else "price.txt"
+        if any(message["role"] == "tool" and name in message["content"] for message in messages):
+            return Reply(text="Done.")
+        return Reply(tools=[("append_file", {"path": f"{root}/{name}", "text": "0"})])
+
+    def check(output: Any) -> bool:
+        if "log.txt" not in output.changed:
+            raise OutputRejected("Wrong file.", hint="Edit the log.")
+        return True
+
+    server.script = edit_one_file
+    folder = await output_of([Step("fix", make_agent(), verifier=check)], job(shop))
+    assert folder.changed == ["log.txt"]

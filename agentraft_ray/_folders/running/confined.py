@@ -22,6 +22,7 @@ from agentraft_ray._folders.running.sandbox import (
     sandbox_command,
     visible_paths,
 )
+from agentraft_ray._folders.value import rules_of
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray.errors import InvalidConfig
 
@@ -115,6 +116,8 @@ def _host_mounts(
         _own_modules(copy.path) | _own_modules(original),
     )
     tools += toolchains.version_files(original)
+    depth = rules_of(copy.folder).prefix.count(b"/")  # The number of parents in its repository.
+    tools += toolchains.pytest_settings(original.parents[:depth])
     if program is not None and (script := toolchains.find_script(command)):
         tools.append(script)
     if access.network:

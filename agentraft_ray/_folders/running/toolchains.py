@@ -34,6 +34,11 @@ _INSTALLATION_MARKS = (
     "lib/jvm.cfg",
 )
 _INSTALLATION_SETTINGS = frozenset({"pip.conf", "etc", "var", "envs", "pkgs"})
+_PYTEST_FILES = (
+    *("conftest.py", "pytest.ini", ".pytest.ini", "pytest.toml", ".pytest.toml"),
+    *("pyproject.toml", "setup.cfg", "tox.ini"),
+)
+_PYTEST_SECTION = re.compile(rb"(?m)^\[(tool[.:])?pytest\b")
 _VERSION_FILES = (".python-version", ".tool-versions", ".ruby-version", "rust-toolchain.toml")
 _INTERPRETERS = {
     ".py": r"(python|pypy)[\d.]*",
@@ -101,6 +106,14 @@ def version_files(directory: Path) -> list[Path]:
     """Return the files above a directory that select the version of a tool."""
     parents = {*directory.parents, home_directory()}
     return [parent / name for parent in parents for name in _VERSION_FILES]
+
+
+def pytest_settings(directories: Iterable[Path]) -> Iterator[Path]:
+    """Yield the files in some directories that pytest loads for the tests below them."""
+    for file in (directory / name for directory in directories for name in _PYTEST_FILES):
+        is_shared = file.name in ("pyproject.toml", "setup.cfg", "tox.ini")
+        if file.is_file() and (not is_shared or _PYTEST_SECTION.search(file.read_bytes())):
+            yield file
 
 
 def find_script(command: Sequence[str]) -> Path | None:

@@ -105,6 +105,21 @@ async def test_pytest_runs_tests_from_outside(repo: Path, home: Path) -> None:
     assert "assert 6 == 5" in await hint_for(repo, CommandVerifier(command), {"calc.py": WORSE})
 
 
+@needs_sandbox
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"pyproject.toml": "[tool.pytest.ini_options]\naddopts = '-k test_other'"},
+        {"packages/conftest.py": "collect_ignore_glob = ['*']", "pytest.ini": ""},
+    ],
+)
+async def test_pytest_finds_the_settings_of_its_repository(home: Path, settings: dict) -> None:
+    top = write(home / "mono", {".git/HEAD": "", **settings})
+    package = write(top / "packages/calc", {"calc.py": BUGGY, "test_calc.py": TEST})
+    check = CommandVerifier([PYTHON, "-m", "pytest", "--disable-plugin-autoload", "-q"])
+    assert "exited with 5" in (await hint_for(package, check, {"calc.py": FIXED}) or "")
+
+
 PYPROJECT = "[project]\nname = 'calc'\n"
 CHEATS = [
     {"tests/test_calc.py": None},

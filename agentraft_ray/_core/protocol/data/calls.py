@@ -224,6 +224,7 @@ class CallDetails(LogValue, frozen=True):
         system_id: See `TracedCall`.
         node: The node of a graph that made the call, such as "research/grade[0]", or "". A
             subgraph and a node that only calls tools have no record of their own that could tell.
+        may_edit: Whether the call's step has a working copy, whose edits a replay would repeat.
     """
 
     kind: TraceKind
@@ -249,6 +250,7 @@ class CallDetails(LogValue, frozen=True):
     system_id: str = ""
     node: str = ""
     node_calls: Payload | None = None
+    may_edit: bool = False
 
 
 class GuardVerdict(LogValue, frozen=True):

@@ -53,8 +53,8 @@ class _Outcome(NamedTuple):
     is_pinned: bool
     is_cancelled: bool
     entry: TraceEntry | None
-    conversation: bytes  # The `CallDetails.conversation` of a call that has succeeded.
-    key: bytes  # The `CallRecorded.key` of such a call.
+    conversation: bytes  # The `CallDetails.conversation` of a call that a retry may continue.
+    key: bytes  # The `CallRecorded.key` of a call that has succeeded.
     started_at: float  # The Unix time, also for `ended_at`.
     ended_at: float
 
@@ -131,7 +131,8 @@ class Journal:
             if record.details is not None and record.details.kind == "model":
                 if record.error is not None:
                     self.failed_model_calls |= {record.path}
-                if has_succeeded:
+                # A retry must not continue a conversation whose edits have been rejected.
+                if has_succeeded and not record.details.may_edit:
                     conversation = record.details.conversation
             self.outcomes.pop(record.path, None)
             self.outcomes[record.path] = _Outcome(
