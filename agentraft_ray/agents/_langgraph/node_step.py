@@ -37,6 +37,7 @@ from agentraft_ray.agents._langgraph.graphs import (
     graphs_within,
     invoke_graph,
 )
+from agentraft_ray.agents._langgraph.node_errors import record_error
 from agentraft_ray.agents._langgraph.node_input import NodeInput
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.state_types import (
@@ -90,6 +91,7 @@ def build_node_function(
     configure: Configure,
     *,
     takes_hint: bool,
+    has_handler: bool,
 ) -> StepFunction:
     """Return the step function for the node `name` of `graph`, which is part of `outermost`."""
     inner = graph.nodes[name].bound
@@ -108,8 +110,13 @@ def build_node_function(
         is_state = not isinstance(inner, Pregel) and isinstance(metadata["langgraph_path"][1], str)
         private = NodeInput(state, graph.channels) if is_state else None
         given = state if private is None else private.state
-        with assigned(var_child_runnable_config, None):
-            final = await invoke_graph(alone, {"value": (given, metadata)}, config, context)
+        try:
+            with assigned(var_child_runnable_config, None):
+                final = await invoke_graph(alone, {"value": (given, metadata)}, config, context)
+        except Exception as error:
+            if has_handler and not isinstance(error, GraphBubbleUp):
+                await record_error(run.journal, run.ctx.attempt, error)
+            raise
         [result] = final["value"]
         update = as_update(result, is_root=is_root_state(graph.channels))
         stored = _copy_as_stored(run, key, declared, update)

@@ -101,7 +101,14 @@ def build_checked_nodes(
         if settings.vote and settings.vote.key is None:
             settings = replace(settings, vote=_with_message_key(settings.vote, place))
         function = build_node_function(
-            graph, place.graph, place.name, key, options, configure, takes_hint=not acts
+            graph,
+            place.graph,
+            place.name,
+            key,
+            options,
+            configure,
+            takes_hint=not acts,
+            has_handler=place.has_handler,
         )
         pipeline = Pipeline([_build_step(key, function, settings, acts=acts)], key)
         is_function = not (

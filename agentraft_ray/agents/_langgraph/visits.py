@@ -21,6 +21,7 @@ from agentraft_ray._folders.value import Folder
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.workdirs import NEUTRAL
 from agentraft_ray.agents._agent_run import AgentRun
+from agentraft_ray.agents._langgraph.node_errors import read_error
 from agentraft_ray.agents._langgraph.undeclared import ActingVisit, DirectActions
 from agentraft_ray.agents._langgraph.updates import GeneratedValues, as_node_result, as_update
 from agentraft_ray.agents._recorded.calls import fail, label
@@ -215,6 +216,8 @@ class Visits:
             result: VisitResult = await journal.visit(scope, spec)
         except CallFailed as failure:
             await self._end_attempt(place, node, failure)
+            if (error := await read_error(journal, failure.fields.get("call", ""))) is not None:
+                raise error from failure
             raise
         if notice and await self._has_shown(result.run_id, notice):
             await journal.host.run(journal.history.show_earlier())

@@ -9,6 +9,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.tools import tool
+from langgraph.errors import NodeError
 from langgraph.graph import START, StateGraph
 from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
@@ -53,6 +54,32 @@ async def test_handler_of_a_subgraph_covers_its_nodes(key):
         inner = build_single(inner)
     result = await run(build_single(inner, error_handler=handle), {key: ONCE})
     assert read_output(result) == {"text": "t", "b": "handled", "log": []}
+
+
+class OutOfStock(LookupError):
+    pass
+
+
+@pytest.mark.parametrize("key", ["a", "a/a"])
+@pytest.mark.parametrize(
+    ("raises", "seen"), [({0, 1}, "OutOfStock('sofa', 1)"), ({0}, "CallFailed")]
+)
+async def test_handler_receives_the_last_exception_of_the_node(key, raises, seen):
+    attempts = []
+
+    def look_up(_):
+        attempts.append(attempt := len(attempts))
+        if attempt in raises:
+            raise OutOfStock("sofa", attempt)
+        return {"a": "bad"}
+
+    def describe(_, error: NodeError):
+        is_own = isinstance(error.error, OutOfStock)
+        return {"b": repr(error.error) if is_own else type(error.error).__name__}
+
+    graph = build_single(look_up if key == "a" else build_single(look_up), error_handler=describe)
+    result = await run(graph, {key: Node(lambda output: False, max_retries=1)})
+    assert read_output(result)["b"] == seen
 
 
 async def test_failed_visit_is_final_without_its_own_handler():
