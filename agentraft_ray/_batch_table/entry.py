@@ -338,7 +338,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_outdated(self) -> bool:
         """True if the row has a result that a later input or request should have replaced."""
-        return self.result is not None and (self.status != "succeeded" or self.input_changed)
+        return (self.status != "succeeded" or self.input_changed) and self.result is not None
 
     @property
     def live_version(self) -> str | None:

@@ -102,6 +102,7 @@ class OutputType:
     Attributes:
         annotation: The return annotation, or `Any` if there is none.
         flaw: The reason why the annotation cannot be resolved, or "".
+        data_codec: A fast decoder of outputs that neither builds nor validates instances.
     """
 
     _is_exact = True  # No verifier or reviewer has seen a field that was added later.
@@ -136,6 +137,7 @@ class OutputType:
         # collection.
         weak = weakref.proxy(self)
         self._codec = Codec(weak, sort_keys=votes, is_exact=self._is_exact)
+        self.data_codec = Codec(weak, is_exact=self._is_exact, omits_classes=True)
         self._validator = TypeValidator(functools.partial(OutputType._types_of, weak))
 
     @classmethod

@@ -12,6 +12,7 @@ import datetime as dt
 import enum
 import functools
 import inspect
+import itertools
 import json
 import math
 import pathlib
@@ -48,6 +49,11 @@ SCALARS: dict[type, str] = {
     **dict.fromkeys((str, uuid.UUID, dt.time, dt.timedelta), "text"),
     **dict.fromkeys((pathlib.Path, pathlib.PosixPath, Folder), "text"),
 }
+_EXACT_TYPES = {name: kind for kind, name in SCALARS.items()} | {
+    "text": str,
+    "record": dict,
+    "list": list,
+}
 _SCHEMA_TYPES = {
     "boolean": "bool",
     "integer": "int",
@@ -64,6 +70,8 @@ _BLOCK_SCALE = 18
 _ROUNDED = f"A decimal was rounded to {_BLOCK_SCALE} places. rows() returns it exactly."
 MISFIT = "The output does not fit its columns. rows() returns all of it."
 _UNCOMPUTED = "Computed fields are empty. Export from the program that defines their classes."
+
+json_text = json.JSONEncoder(ensure_ascii=False).encode
 
 
 @dataclass(slots=True)
@@ -136,6 +144,24 @@ class ColumnType:
         """Return this type with decimals that have the same Arrow type in every table."""
         parts = {key: part.for_blocks() for key, part in self.parts.items()}
         return replace(self, name="fixed" if self.name == "decimal" else self.name, parts=parts)
+
+    def holds(self, column: Sequence[Any]) -> bool:
+        """Return True if all values already are cells of this type, so that none needs `fit`."""
+        values = [value for value in column if value is not None]
+        exact = _EXACT_TYPES.get(self.name)
+        if exact is None or self.is_computed or not {*map(type, values)} <= {exact}:
+            return False
+        match self.name:
+            case "record":
+                return {*map(tuple, values)} <= {tuple(self.parts)} and all(
+                    part.holds([value[key] for value in values]) for key, part in self.parts.items()
+                )
+            case "list":
+                return self.parts[ITEM].holds([item for value in values for item in value])
+            case "int" | "decimal" if values:  # Their size matters too.
+                sized = values if self.name == "decimal" else (min(values), max(values))
+                return all(self.fit(value, None, set()) is not None for value in sized)
+        return True
 
     def fit(self, value: Any, source: Any, problems: set[str]) -> Any:
         """Return plain data as a cell. A part of another type becomes None.
@@ -251,20 +277,28 @@ class ColumnType:
         aliases = {"int": "int64", "float": "double", "bytes": "binary", "date": "date32"}
         return pa.type_for_alias((aliases | {"bool": "bool"}).get(self.name, "string"))
 
-    def storable(self, cell: Any) -> Any:
-        """Return a cell as a value of `arrow_type`."""
-        match self.name:
-            case _ if cell is None:
-                return None
-            case "list":
-                return list(map(self.parts[ITEM].storable, cell))
-            case "record":
-                return {key: part.storable(cell[key]) for key, part in self.shown.items()}
-            case "json":
-                return json.dumps(json_value(cell), ensure_ascii=False)
-        return (
-            cell_text(cell) if self.name == "any" or self.digits + self._arrow_scale > 76 else cell
-        )
+    def storable(self, cells: list[Any]) -> list[Any]:
+        """Return a column of cells as values of `arrow_type`."""
+        present = (cell for cell in cells if cell is not None)
+        converted: Iterator[Any]
+        if self.name == "list":
+            lists = list(present)
+            items = iter(self.parts[ITEM].storable([item for cell in lists for item in cell]))
+            converted = (list(itertools.islice(items, len(cell))) for cell in lists)
+        elif self.name == "record":
+            records = list(present)
+            fields = [
+                part.storable([record[key] for record in records])
+                for key, part in self.shown.items()
+            ]
+            converted = zip(*fields, strict=True)  # Arrow accepts a tuple for a struct.
+        elif self.name == "json":
+            converted = (json_text(json_value(cell)) for cell in present)
+        elif self.name == "any" or self.digits + self._arrow_scale > 76:
+            converted = map(cell_text, present)
+        else:
+            return cells
+        return [None if cell is None else next(converted) for cell in cells]
 
 
 def _round_decimal(number: Decimal, problems: set[str]) -> Decimal:
@@ -289,7 +323,7 @@ def plain(value: Any) -> Any:
 def cell_text(value: Any) -> str | None:
     """Return the cell of a text column: text and None unchanged, and other values as JSON."""
     data = json_value(value)
-    return data if data is None or isinstance(data, str) else json.dumps(data, ensure_ascii=False)
+    return data if data is None or isinstance(data, str) else json_text(data)
 
 
 def cell_at(record: Any, path: Path) -> Any:

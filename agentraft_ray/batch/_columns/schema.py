@@ -10,8 +10,9 @@ import functools
 import json
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
+from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._files.file import File
 from agentraft_ray._folders.entries import printable
 from agentraft_ray._folders.value import Folder, original_path
@@ -37,6 +38,7 @@ from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig, OutputNotEncodable
 
 __all__ = [
+    "Columns",
     "Record",
     "ResultColumns",
     "ResultRows",
@@ -47,6 +49,7 @@ __all__ = [
     "merge_columns",
     "scalar_kind",
     "split_into_columns",
+    "transpose",
     "union",
     "with_locations",
 ]
@@ -54,6 +57,7 @@ __all__ = [
 _log = logging.getLogger("agentraft_ray")
 
 Record = dict[str, Any]
+Columns = list[list[Any]]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
 _OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
@@ -140,6 +144,8 @@ def with_locations(value: Any, depth: int = 0) -> Any:
 
     A folder becomes the path at which it was captured.
     """
+    if type(value) in (str, int, float):
+        return value
     if isinstance(value, Folder):
         return printable(str(original_path(value)))
     if isinstance(value, File):
@@ -149,6 +155,21 @@ def with_locations(value: Any, depth: int = 0) -> Any:
     if type(value) in (list, tuple) and depth <= MAX_NESTING:
         return type(value)(with_locations(item, depth + 1) for item in value)
     return value
+
+
+def transpose(rows: Iterable[Sequence[Any]], width: int) -> Columns:
+    """Return the `width` columns of any number of rows."""
+    return list(map(list, zip(*rows, strict=True))) or [[] for _ in range(width)]
+
+
+class StoredRows(Protocol):
+    """The rows from which `ResultColumns` builds cells. See `RowChunk` for the methods."""
+
+    entries: Sequence[Entry]
+
+    def decode(self) -> list[Any]: ...
+    def decode_data(self) -> list[Any] | None: ...
+    def describe(self, outputs: Sequence[Any]) -> list[BatchRow]: ...
 
 
 class ResultColumns:
@@ -176,6 +197,7 @@ class ResultColumns:
         fields = {name: parse(outputs[name]) for name in _fields(outputs)}
         whole = parse(outputs.get(_OUTPUT, "json"))
         self._output = ColumnType("record", fields) if fields else whole
+        self._steps = steps
         self._version = version
         self._has_bookkeeping = bookkeeping
         # A key is the prefix that the column gets if its name is taken, and that name.
@@ -193,6 +215,7 @@ class ResultColumns:
         self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
         more = {name: parse(kind) for name, kind in _BOOKKEEPING.items()} | {"output": whole}
         self._kinds = self._main | {("row_", name): it for name, it in more.items() if bookkeeping}
+        self.width = len(self._kinds)
 
     def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
         """Name the columns. Inputs keep their names first, and then the status and reason."""
@@ -222,40 +245,60 @@ class ResultColumns:
                 "Result columns whose names are taken were renamed: %s.", ", ".join(renamed)
             )
 
-    def values(self, row: BatchRow, steps: Sequence[Any] = ()) -> list[Any]:
-        """Return the nested cells of a row. Missing or mistyped fields become None."""
-        try:
-            return self._values(row, steps)
-        except OutputNotEncodable as error:
-            name = f"at position {row.position}" if row.id is None else repr(row.id)
-            raise OutputNotEncodable(f"Row {name}: {error}") from None
-
-    def _values(self, row: BatchRow, steps: Sequence[Any]) -> list[Any]:
-        output = plain(row.output)
-        problems = set[str]()
-        cell = self._output.fit(output, row.output, problems)
+    def values(self, rows: StoredRows, steps: Columns | None = None) -> Columns:
+        """Return the nested cells of some rows. Missing or mistyped fields become None."""
+        # Classes cost far more than all other work, and most outputs need none.
+        needs_classes = self._other is not None or not self._output.holds([])
+        outputs = None if needs_classes else rows.decode_data()
+        if outputs is not None and self._output.holds(outputs):
+            cells, others, problems = outputs, [], [()] * len(outputs)
+        else:
+            fitted = map(self._fit, rows.entries, rows.decode())
+            outputs, cells, others, problems = transpose(fitted, 4)
         has_fields = self._output.name == "record"
-        cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
+        values = [cells]
+        if has_fields:
+            values = [[cell and cell[name] for cell in cells] for name in self._output.shown]
         if self._other is not None:
-            other = output if MISFIT in problems else None
-            problems.discard(MISFIT)
-            cells.append(self._other.fit(other, row.output, problems))
-        notes = [row.reason, _OUTDATED if row.outdated else ""]
-        version = row.pipeline_version or self._version
-        if row.status == "succeeded" and self._version and not covers(self._version, version):
-            notes.append(_STALE)
-        reason = " ".join(filter(None, [*notes, *sorted(problems)])) or None
-        values = [*cells, *steps, row.status, reason]
+            values.append(others)
+        values += steps or ([None] * len(cells) for _ in self._steps)
+        values.append([entry.status for entry in rows.entries])
+        values.append(list(map(self._reason, rows.entries, problems)))
         if self._has_bookkeeping:
-            values += map(_bookkeeping(row).get, _BOOKKEEPING)
-            values += [output] if has_fields else []
+            records = list(map(_bookkeeping, rows.describe(outputs)))
+            values += ([record[name] for record in records] for name in _BOOKKEEPING)
+            values += [outputs] if has_fields else []
         return values
+
+    def _fit(self, entry: Entry, source: Any) -> tuple[Any, Any, Any, list[str]]:
+        """Return an output's plain data, its cell, its cell in `_other`, and its problems."""
+        problems = set[str]()
+        other = None
+        try:
+            output = plain(source)
+            cell = self._output.fit(output, source, problems)
+            if self._other is not None and MISFIT in problems:
+                problems.discard(MISFIT)
+                other = self._other.fit(output, source, problems)
+        except OutputNotEncodable as error:
+            name = f"at position {entry.position}" if entry.id is None else repr(entry.id)
+            raise OutputNotEncodable(f"Row {name}: {error}") from None
+        return output, cell, other, sorted(problems)
+
+    def _reason(self, entry: Entry, problems: Sequence[str]) -> str | None:
+        notes = [entry.reason] if entry.reason else []
+        if entry.is_outdated:
+            notes.append(_OUTDATED)
+        is_compared = entry.status == "succeeded" and self._version and entry.version
+        if is_compared and not covers(self._version, entry.version):
+            notes.append(_STALE)
+        return " ".join([*notes, *problems]) or None
 
     def arrange(
         self,
         inputs: Collection[str],
         explode: str | None = None,
-        examples: Callable[[], Iterable[Sequence[Any]]] | None = None,
+        examples: Callable[[], Iterable[Columns]] | None = None,
     ) -> ResultRows:
         """Return the form of the rows. Call `values` for all rows first, to size the decimals.
 
@@ -269,28 +312,25 @@ class ResultColumns:
         inferred = []
         for at, (name, kind) in enumerate(list(record.parts.items())[: self._outputs]):
             if examples and kind.is_untyped:
-                seen = (kind.infer_from(values[at]) for values in examples())
+                seen = (kind.infer_from(cell) for values in examples() for cell in values[at])
                 record.parts[name] = functools.reduce(ColumnType.merge, seen, kind.infer_from(None))
                 inferred.append(name)
         rows = ResultRows(record, inferred, explode)
         if examples and inferred:
             for values in examples():
-                rows.build_rows(values)  # This sizes the decimals of the new types.
+                rows.build(values)  # This sizes the decimals of the new types.
         return rows
 
-    def beside(
-        self, source: Any, values: Sequence[Sequence[Any]], explode: str | None = None
-    ) -> Any:
-        """Return a pandas or Arrow table with these columns appended, given each row's `values`."""
+    def beside(self, source: Any, values: Columns, explode: str | None = None) -> Any:
+        """Return a pandas or Arrow table with these columns appended, given its rows' `values`."""
         pa = arrow()
         is_arrow = isinstance(source, pa.Table)
         inputs = source.column_names if is_arrow else [*source, *source.index.names]
-        form = self.arrange(inputs, explode, (lambda: values) if explode else None)
-        rows = [(at, record) for at, own in enumerate(values) for record in form.build_rows(own)]
-        if len(rows) > len(values):
-            positions = [at for at, _ in rows]
+        form = self.arrange(inputs, explode, (lambda: [values]) if explode else None)
+        positions, nested = form.build(values)
+        if len(positions) > len(source):
             source = rows_at(source, positions) if is_arrow else source.take(positions)
-        arrays = form.arrays([record for _, record in rows])
+        arrays = form.arrays(nested)
         schema = form.schema()
         if is_arrow:
             return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
@@ -332,14 +372,27 @@ class ResultRows:
                 name += "_"
             self.columns[name] = path, kind
 
-    def build_rows(self, values: Sequence[Any]) -> list[Record]:
-        """Return the rows of the table for one row of the batch."""
-        rows = [record := dict(zip(self._record.parts, values, strict=True))]
+    def build(self, values: Columns) -> tuple[list[int], dict[str, list[Any]]]:
+        """Return the index in `values` of each row of the table, and the nested columns by name."""
+        columns = dict(zip(self._record.parts, values, strict=True))
+        origins = list(range(len(values[0])))
         for name in self._inferred:
-            record[name] = self._record.parts[name].fit(record[name], None, set())
-        for path in self._exploded:
-            rows = [inner for row in rows for inner in explode_record(row, path)]
-        return rows
+            fit = self._record.parts[name].fit
+            columns[name] = [fit(cell, None, set()) for cell in columns[name]]
+        for name, *path in self._exploded:
+            parts = [explode_record(cell, tuple(path)) for cell in columns[name]]
+            repeated = [at for at, items in enumerate(parts) for _ in items]
+            origins = [origins[at] for at in repeated]
+            columns = {key: [column[at] for at in repeated] for key, column in columns.items()}
+            columns[name] = [item for items in parts for item in items]
+        return origins, columns
+
+    def flatten(self, nested: Mapping[str, list[Any]]) -> Columns:
+        """Return the flat `columns` of nested columns."""
+        return [
+            [cell_at(cell, path[1:]) for cell in nested[path[0]]] if path[1:] else nested[path[0]]
+            for path, _ in self.columns.values()
+        ]
 
     def schema(self) -> Any:
         """Return the `pyarrow.Schema` of the flat columns."""
@@ -353,11 +406,11 @@ class ResultRows:
                 table = table.set_column(table.column_names.index(name), name, column)
         return table
 
-    def arrays(self, rows: Sequence[Record]) -> list[Any]:
-        """Return the flat columns of nested rows as Arrow arrays."""
+    def arrays(self, nested: Mapping[str, list[Any]]) -> list[Any]:
+        """Return the flat columns of nested columns as Arrow arrays."""
         return [
-            arrow().array([kind.storable(cell_at(row, path)) for row in rows], kind.arrow_type())
-            for path, kind in self.columns.values()
+            arrow().array(kind.storable(column), kind.arrow_type())
+            for column, (_, kind) in zip(self.flatten(nested), self.columns.values(), strict=True)
         ]
 
 

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import re
 import secrets
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any, Self
 
@@ -22,8 +21,8 @@ from agentraft_ray._files.tables.delimited import csv_line, mark_as_utf8
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._columns.column_types import cell_at
-from agentraft_ray.batch._columns.schema import concat_tables
+from agentraft_ray.batch._columns.column_types import json_text
+from agentraft_ray.batch._columns.schema import Record, concat_tables
 from agentraft_ray.batch._exporting.result_table import ResultTable
 from agentraft_ray.batch._reading.input_files import matches_glob
 from agentraft_ray.errors import InvalidConfig
@@ -131,6 +130,10 @@ def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     return read.parent == written and _PART.fullmatch(read.name) is not None
 
 
+def _records(columns: Mapping[str, list[Any]]) -> Iterator[Record]:
+    return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
+
+
 class Exporter:
     """A writer of one file or of numbered Parquet files, which replace an earlier export."""
 
@@ -146,7 +149,7 @@ class Exporter:
         self._labels = labels
         self._results = results
         self._suffix = _suffix(destination)
-        self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.records()
+        self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.columns()
         self._location, self._name = split_destination(destination)
         self._is_local = not self._location.url.startswith("s3://")
         self._folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
@@ -167,16 +170,17 @@ class Exporter:
                 self._write_group()
             if not self._suffix and file.tell() >= _MAX_PART_BYTES:
                 self._end_file()
-        elif self._workbook is not None:
-            self._workbook.write(chunk)
+            return len(chunk)
+        if self._workbook is not None:
+            self._workbook.write(_records(chunk))
         elif self._suffix == ".jsonl":
-            file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in json_value(chunk))
+            columns = {name: json_value(column) for name, column in chunk.items()}
+            file.writelines(json_text(row) + "\n" for row in _records(columns))
         else:
-            paths: list[tuple[str, ...]] = [(name,) for name in self._results.inputs]
-            paths += [path for path, _ in self._results.form.columns.values()]
-            for row in json_value(chunk):
-                file.write(csv_line((cell_at(row, path) for path in paths), escapes=self._escapes))
-        return len(chunk)
+            flat = [*map(chunk.get, self._results.inputs), *self._results.form.flatten(chunk)]
+            for row in zip(*json_value(flat), strict=True):
+                file.write(csv_line(row, escapes=self._escapes))
+        return len(next(iter(chunk.values())))
 
     def _start_file(self) -> IO[Any]:
         self._folder.mkdir(parents=True, exist_ok=True)

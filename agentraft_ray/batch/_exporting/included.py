@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
-from typing import Any
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.settings import BatchSettings
@@ -16,12 +15,12 @@ from agentraft_ray._core.protocol.data.records import StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._columns.schema import Record, with_locations
+from agentraft_ray.batch._columns.schema import Columns, Record, with_locations
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
 
-__all__ = ["Included", "is_unstarted", "read_row_tasks"]
+__all__ = ["Included", "is_unstarted", "read_row_tasks", "result_run"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -52,7 +51,6 @@ class Included:
         self._layout = layout
         self._inputs = inputs
         self._steps = steps
-        self.no_steps = [None] * len(steps)
         self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
         self._has_read = False
         self._expired = 0
@@ -60,8 +58,8 @@ class Included:
 
     async def read(
         self, table: BatchTable, entries: Sequence[Entry]
-    ) -> list[tuple[Record, list[Any]]]:
-        """Return each row's input cells and step outputs.
+    ) -> tuple[list[Record], Columns]:
+        """Return each row's input cells, and a column with the outputs of each step.
 
         Raises:
             RunExpired: The run of a row has expired, and columns were requested by name.
@@ -76,7 +74,7 @@ class Included:
             if entry.position not in tasks and (entry.log_index or entry.generation):
                 self._note_expired(table, entry)
         runs = {
-            entry.position: _result_run(table, entry)
+            entry.position: result_run(table, entry)
             for entry in started
             if self._steps and entry.position in tasks
         }
@@ -84,12 +82,11 @@ class Included:
         async for logs in self._client.logs.fold_many([*runs.values()]):
             outputs += await asyncio.gather(*map(self._read_step_outputs, logs))
         steps = dict(zip(runs, outputs, strict=True))
-        return [
-            (
-                self.cells(entry, tasks.get(entry.position, entry.rejected_task)),
-                [steps.get(entry.position, {}).get(name) for name in self._steps],
-            )
-            for entry in entries
+        cells = [
+            self.cells(entry, tasks.get(entry.position, entry.rejected_task)) for entry in entries
+        ]
+        return cells, [
+            [steps.get(entry.position, {}).get(name) for entry in entries] for name in self._steps
         ]
 
     def _lacks_inputs(self, entry: Entry) -> bool:
@@ -103,7 +100,7 @@ class Included:
             raise RunExpired(
                 f"The inputs and steps of row {entry.id!r} have expired with its run. "
                 "Export the batch without them.",
-                run_id=_result_run(table, entry),
+                run_id=result_run(table, entry),
                 outcome=entry.status,
             )
 
@@ -113,10 +110,9 @@ class Included:
             {"id": entry.id, "goal": task and task.goal} if self._layout.has_tasks else {}
         )
         if task is not None:
-            inputs = with_locations(decode_output(task.inputs))
-            for name, value in inputs.items():
-                if self._settings.reads(str(name)) and str(name) not in entry.dropped:
-                    cells[str(name)] = value
+            for key, value in decode_output(task.inputs).items():
+                if self._settings.reads(name := str(key)) and name not in entry.dropped:
+                    cells[name] = with_locations(value, 1)
             if self._layout.has_tasks and str(cells["id"]) != entry.id:
                 cells["task_id"] = cells.get("task_id", entry.id)  # An input has the name "id".
         else:
@@ -171,8 +167,9 @@ def is_unstarted(entry: Entry) -> bool:
     return not (entry.has_run or entry.is_invalid or entry.is_erased)
 
 
-def _result_run(table: BatchTable, entry: Entry) -> str:
-    return table.run_id(entry, (entry.result or entry).generation)
+def result_run(table: BatchTable, entry: Entry) -> str:
+    """Return the id of the run of a row's result, or else of its latest run."""
+    return table.run_id(entry, entry.generation and (entry.result or entry).generation)
 
 
 async def read_row_tasks(
@@ -182,7 +179,7 @@ async def read_row_tasks(
 
     Rows without a log are omitted.
     """
-    rows = {_result_run(table, entry): entry for entry in entries if entry.has_run}
+    rows = {result_run(table, entry): entry for entry in entries if entry.has_run}
     tasks = [(rows[run_id], task) for run_id, task in (await logs.tasks([*rows])).items()]
     # A later run may have received a renamed file.
     moved = [table.run_id(entry) for entry, task in tasks if task.locations != entry.locations]

@@ -10,11 +10,13 @@ input columns.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import sqlite3
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -24,40 +26,69 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.batch._columns.arrow_views import without_views
 from agentraft_ray.batch._columns.column_types import cell_text
 from agentraft_ray.batch._columns.schema import (
+    Columns,
     Record,
     ResultColumns,
     ResultRows,
+    StoredRows,
     arrow,
     arrow_type,
     concat_tables,
     data_frame,
 )
 from agentraft_ray.batch._reading.layout import Layout
-from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.checkpoint._encryption import Cipher
 
-__all__ = ["ResultTable", "TableRow"]
+__all__ = ["ResultTable"]
 
 _log = logging.getLogger("agentraft_ray")
 
+_MAX_BLOCK_BYTES = 64 * 1024 * 1024  # SQLite rejects a value of 1 GB.
 _MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
 
 
-class TableRow(NamedTuple):
-    """A row's place in the input, its result, input cells, step outputs and encoded index label."""
+class _Block(NamedTuple):
+    """Some rows, as columns that are encoded separately. `labels` are encoded index labels."""
 
-    rank: int
-    row: BatchRow
-    cells: Record
-    steps: Sequence[Any] = ()
-    label: bytes | None = None
+    ranks: list[int]
+    labels: list[bytes | None]
+    inputs: dict[str, bytes]
+    results: list[bytes]
 
 
-class _EncodedRow(NamedTuple):
-    rank: int
-    cells: bytes
-    results: bytes
-    label: bytes | None
+class _Chunk:
+    """The blocks of one range of ranks. Its methods return columns in the order of the ranks."""
+
+    def __init__(self, blocks: Sequence[_Block]) -> None:
+        self._blocks = blocks
+        ranks = [rank for block in blocks for rank in block.ranks]
+        self._order = sorted(range(len(ranks)), key=ranks.__getitem__)
+
+    def _join(self, parts: Iterable[list[Any]]) -> list[Any]:
+        return _take(list(itertools.chain.from_iterable(parts)), self._order)
+
+    def input(self, name: str) -> list[Any]:
+        return self._join(
+            decode_output(block.inputs[name]) if name in block.inputs else [None] * len(block.ranks)
+            for block in self._blocks
+        )
+
+    def results(self) -> Columns:
+        columns = zip(*(block.results for block in self._blocks), strict=True)
+        return [self._join(map(decode_output, parts)) for parts in columns]
+
+    def labels(self) -> list[Any]:
+        return self._join(
+            [
+                rank if label is None else decode_output(label)
+                for rank, label in zip(block.ranks, block.labels, strict=True)
+            ]
+            for block in self._blocks
+        )
+
+
+def _take(column: Sequence[Any], indices: Iterable[int]) -> list[Any]:
+    return [column[at] for at in indices]
 
 
 class ResultTable:
@@ -93,26 +124,48 @@ class ResultTable:
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
         weakref.finalize(self, self._db.close).atexit = False
         self._db.executescript(
-            "CREATE TABLE rows (rank INTEGER, data BLOB); CREATE INDEX ranks ON rows (rank);"
+            "CREATE TABLE blocks (chunk INTEGER, data BLOB); CREATE INDEX chunks ON blocks (chunk);"
         )
 
-    def add(self, rows: Iterable[TableRow]) -> None:
-        """Add rows in any order."""
-        for rank, row, cells, steps, label in rows:
-            self.size += 1
-            self._inputs |= dict.fromkeys(cells)
-            parts = encode_output(cells), encode_output(self._results.values(row, steps)), label
-            data = self._cipher.encrypt_blob("spool", b"", msgpack.encode(parts))
-            self._db.execute("INSERT INTO rows VALUES (?, ?)", (rank, data))
+    def add(
+        self,
+        rows: StoredRows,
+        cells: Sequence[Record],
+        steps: Columns | None = None,
+        ranks: Sequence[int] | None = None,
+    ) -> None:
+        """Add rows in any order, with their input cells. A rank is by default the row's place."""
+        ranks = ranks or [entry.place for entry in rows.entries]
+        names = dict.fromkeys(itertools.chain.from_iterable(cells))
+        values = self._results.values(rows, steps)
+        self._inputs |= names
+        self.size += len(ranks)
 
-    def _chunks(self) -> Iterator[list[_EncodedRow]]:
+        def store(indices: Sequence[int]) -> None:
+            block = _Block(
+                _take(ranks, indices),
+                [rows.entries[at].label for at in indices],
+                {name: encode_output([cells[at].get(name) for at in indices]) for name in names},
+                [encode_output(_take(column, indices)) for column in values],
+            )
+            data = msgpack.encode(block)
+            if len(data) > _MAX_BLOCK_BYTES and len(indices) > 1:
+                for at in indices:
+                    store([at])
+            else:
+                stored = block.ranks[0] // CHUNK_ROWS, self._cipher.encrypt_blob("spool", b"", data)
+                self._db.execute("INSERT INTO blocks VALUES (?, ?)", stored)
+
+        order = sorted(range(len(ranks)), key=ranks.__getitem__)
+        for _, indices in itertools.groupby(order, lambda at: ranks[at] // CHUNK_ROWS):
+            store(list(indices))
+
+    def _chunks(self) -> Iterator[_Chunk]:
         """Yield the rows in chunks, in the order of their ranks."""
-        cursor = self._db.execute("SELECT rank, data FROM rows ORDER BY rank, rowid")
-        while chunk := cursor.fetchmany(CHUNK_ROWS):
-            yield [
-                _EncodedRow(rank, *msgpack.decode(self._cipher.decrypt_blob("spool", b"", data)))
-                for rank, data in chunk
-            ]
+        decrypt = partial(self._cipher.decrypt_blob, "spool", b"")
+        cursor = self._db.execute("SELECT chunk, data FROM blocks ORDER BY chunk, rowid")
+        for _, stored in itertools.groupby(cursor, itemgetter(0)):
+            yield _Chunk([msgpack.decode(decrypt(data), type=_Block) for _, data in stored])
 
     @property
     def inputs(self) -> list[str]:
@@ -122,35 +175,22 @@ class ResultTable:
     @cached_property
     def form(self) -> ResultRows:
         """The other columns."""
-
-        def examples() -> Iterator[list[Any]]:
-            return (decode_output(row.results) for chunk in self._chunks() for row in chunk)
-
-        return self._results.arrange(
-            self._inputs, self._explode, examples if self._infers_types else None
-        )
+        examples = (lambda: map(_Chunk.results, self._chunks())) if self._infers_types else None
+        return self._results.arrange(self._inputs, self._explode, examples)
 
     def warn_about_names(self) -> None:
         """Log a warning if result columns were renamed."""
         self._results.warn_about_names(self._inputs)
 
-    def records(self) -> Iterator[list[Record]]:
-        """Yield the nested rows in chunks."""
+    def columns(self) -> Iterator[dict[str, list[Any]]]:
+        """Yield the rows in chunks, each with its nested columns by name."""
         for chunk in self._chunks():
-            rows: list[Record] = []
-            for encoded in chunk:
-                inputs = self._inputs | decode_output(encoded.cells)
-                rows += (
-                    inputs | row for row in self.form.build_rows(decode_output(encoded.results))
-                )
-            yield rows
+            origins, results = self.form.build(chunk.results())
+            yield {name: _take(chunk.input(name), origins) for name in self._inputs} | results
 
     def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
-        if not names:
-            return
-        for chunk in self._chunks():
-            rows = [decode_output(row.cells) for row in chunk]
-            yield from ((name, [row.get(name) for row in rows]) for name in names)
+        for chunk in self._chunks() if names else ():
+            yield from ((name, chunk.input(name)) for name in names)
 
     def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
         """Return the types that hold every value of their column unchanged."""
@@ -204,8 +244,8 @@ class ResultTable:
     def tables(self) -> Iterator[Any]:
         """Yield the rows in chunks, each a `pyarrow.Table`."""
         converted = set[str]()
-        for chunk in self.records():
-            columns = {name: [row[name] for row in chunk] for name in self._inputs}
+        for chunk in self.columns():
+            columns = {name: chunk[name] for name in self._inputs}
             for name in self._inputs.keys() - self._input_types.keys():
                 if not all(isinstance(cell, str | None) for cell in columns[name]):
                     converted.add(name)
@@ -236,10 +276,9 @@ class ResultTable:
                     frame[name] = frame[name].astype(layout.dtypes[name])
         frame.index = pd.Index(
             [
-                row.rank if row.label is None else decode_output(row.label)
+                label
                 for chunk in self._chunks()
-                for row in chunk
-                for _ in self.form.build_rows(decode_output(row.results))
+                for label in _take(chunk.labels(), self.form.build(chunk.results())[0])
             ]
         )
         if frame.index.nlevels != len(layout.index):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
 
 from agentraft_ray._batch_table.entry import Entry, Result
 from agentraft_ray._batch_table.table import BatchTable
@@ -14,40 +14,84 @@ from agentraft_ray._core.protocol.data.values import Answers, TaskRecord
 from agentraft_ray._folders.bases import current_keeper
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray.batch._context import BatchContext
-from agentraft_ray.batch._exporting.included import read_row_tasks
+from agentraft_ray.batch._exporting.included import read_row_tasks, result_run
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._rows.outcomes import read_output
 from agentraft_ray.batch._rows.right_answers import get_right_value
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["build_row", "read_rows"]
+__all__ = ["RowChunk", "build_row", "read_rows"]
+
+
+class RowChunk:
+    """Some entries with their encoded outputs, which are decoded only as far as they are needed."""
+
+    def __init__(
+        self,
+        context: BatchContext,
+        table: BatchTable,
+        entries: Sequence[Entry],
+        outputs: Sequence[bytes | None],
+    ) -> None:
+        self.entries = entries
+        self._client = context.client
+        self._type = context.compiled.output_types[-1] if context.compiled else None
+        self._table = table
+        self._outputs = outputs
+
+    @classmethod
+    async def read(cls, context: BatchContext, table: BatchTable, entries: Sequence[Entry]) -> Self:
+        """Read the outputs of some entries. Raises RunExpired if a large output has expired."""
+        results = [entry.result for entry in entries]
+        reads = [
+            _read_large_output(context.client, table, entry, result)
+            for entry, result in zip(entries, results, strict=True)
+            if result and not result.output
+        ]
+        large = iter(await asyncio.gather(*reads))
+        outputs = [(result.output or next(large)) if result else None for result in results]
+        return cls(context, table, entries, outputs)
+
+    def decode(self) -> list[Any]:
+        """Return the outputs, in the pipeline's classes where they fit."""
+        return list(map(self._decode, self.entries, self._outputs))
+
+    def _decode(self, entry: Entry, data: bytes | None) -> Any:
+        if data is None:
+            return None
+        run_id = result_run(self._table, entry)
+        blobs = RunBlobs(self._client.store, self._client.logs.cipher, run_id)
+        with assigned(current_keeper, blobs.keeper()):
+            return PastType(self._type).decode(data)
+
+    def decode_data(self) -> list[Any] | None:
+        """Return the outputs without building their classes, or None if a class has changed."""
+        decode = decode_output if self._type is None else self._type.data_codec.decode
+        try:
+            return [data and decode(data) for data in self._outputs]
+        except TypeMismatch:
+            return None
+
+    def describe(
+        self, outputs: Sequence[Any], tasks: Mapping[int, TaskRecord] | None = None
+    ) -> list[BatchRow]:
+        """Return the public rows, given their decoded outputs and their tasks by position."""
+        return [
+            build_row(self._table, entry, output, tasks.get(entry.position) if tasks else None)
+            for entry, output in zip(self.entries, outputs, strict=True)
+        ]
 
 
 async def read_rows(
     context: BatchContext, table: BatchTable, entries: Sequence[Entry], *, with_inputs: bool = False
 ) -> list[BatchRow]:
     """Return the rows of some entries. Raises RunExpired if a large output has expired."""
-    client = context.client
-    compiled = context.compiled
-    output_type = PastType(compiled.output_types[-1] if compiled else None)
-    tasks = await read_row_tasks(client.logs, table, entries) if with_inputs else {}
-    results = [(entry, entry.result) for entry in entries]
-    reads = [
-        _read_large_output(client, table, entry, it)
-        for entry, it in results
-        if it and not it.output
-    ]
-    large = iter(await asyncio.gather(*reads))
-    rows = []
-    for entry, result in results:
-        run_id = table.run_id(entry, result.generation) if result else table.run_id(entry)
-        blobs = RunBlobs(client.store, client.logs.cipher, run_id)
-        with assigned(current_keeper, blobs.keeper()):
-            output = output_type.decode(result.output or next(large)) if result else None
-            rows.append(build_row(table, entry, output, tasks.get(entry.position)))
-    return rows
+    tasks = await read_row_tasks(context.client.logs, table, entries) if with_inputs else {}
+    chunk = await RowChunk.read(context, table, entries)
+    return chunk.describe(chunk.decode(), tasks)
 
 
 def build_row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:

@@ -14,7 +14,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._columns.arrow_views import rows_at
 from agentraft_ray.batch._columns.output_columns import columns_in_use
-from agentraft_ray.batch._columns.schema import ResultColumns, arrow
+from agentraft_ray.batch._columns.schema import ResultColumns, arrow, transpose
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._exporting.export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._exporting.export_target import ExportTarget
@@ -25,8 +25,8 @@ from agentraft_ray.batch._exporting.given_rows import (
     with_columns,
 )
 from agentraft_ray.batch._exporting.included import Included, is_unstarted
-from agentraft_ray.batch._exporting.result_table import ResultTable, TableRow
-from agentraft_ray.batch._exporting.row_reading import read_rows
+from agentraft_ray.batch._exporting.result_table import ResultTable
+from agentraft_ray.batch._exporting.row_reading import RowChunk
 from agentraft_ray.batch._exporting.unstarted_rows import read_unstarted, unavailable_row
 from agentraft_ray.batch._reading.input import BatchInput, InputRow, read_with_original_keys
 from agentraft_ray.batch._reading.layout import Layout
@@ -81,16 +81,12 @@ async def read_results(context: BatchContext, selection: Selection, view: TableV
     )
 
     async def add(entries: Sequence[Entry]) -> None:
-        parts = await read_rows(context, table, entries), await included.read(table, entries)
-        rows = [
-            TableRow(entry.place, row, cells, steps, entry.label)
-            for entry, row, (cells, steps) in zip(entries, *parts, strict=True)
-        ]
-        await runtime_threads.run(results.add, rows)
+        rows = await RowChunk.read(context, table, entries)
+        await runtime_threads.run(results.add, rows, *await included.read(table, entries))
 
     gone = 0
     unstarted = set[int]()
-    is_whole = all(value is None for value in selection.filters.values())
+    is_whole = selection.is_whole
     with context.show_progress("Reading the results", head.size if is_whole else None) as advance:
         await refresh_rows(context.client, table)
         async for chunk in selection.chunks():
@@ -132,16 +128,17 @@ async def _add_from_input(
     """Add the rows that only the input has, remove them from `unstarted`, and count the unread."""
     unread = 0
     async for chunk in read_unstarted(context, selection.table, head, unstarted):
-        rows = []
+        entries = []
+        cells = []
         for entry, task, is_unread in chunk:
             unread += is_unread
             if not is_unread:
                 unstarted.discard(entry.position)
             if await selection.matches(entry):
-                [row] = await read_rows(context, selection.table, [entry])
-                cells = included.cells(entry, task or entry.rejected_task)
-                rows.append(TableRow(entry.place, row, cells, included.no_steps, entry.label))
-        await runtime_threads.run(results.add, rows)
+                entries.append(entry)
+                cells.append(included.cells(entry, task or entry.rejected_task))
+        rows = await RowChunk.read(context, selection.table, entries)
+        await runtime_threads.run(results.add, rows, cells)
     return unread
 
 
@@ -160,16 +157,16 @@ async def join_results(context: BatchContext, selection: Selection, view: TableV
         bookkeeping=view.bookkeeping,
     )
     await refresh_rows(context.client, table)
-    found = dict[int, list[Any]]()
+    found = dict[int, Sequence[Any]]()
     with context.show_progress("Reading the results", len(source)) as advance:
         chunks = read_with_original_keys(await context.open_input(source, head), table, head)
         async for entries in match_table_rows(table, chunks):
             shown = {at: it for at, it in entries.items() if await selection.matches(it)}
-            rows = await read_rows(context, table, [*shown.values()])
-            steps = [steps for _, steps in await included.read(table, [*shown.values()])]
-            found.update(zip(shown, map(columns.values, rows, steps, strict=False), strict=True))
+            rows = await RowChunk.read(context, table, [*shown.values()])
+            _, steps = await included.read(table, rows.entries)
+            found.update(zip(shown, zip(*columns.values(rows, steps), strict=True), strict=True))
             advance(len(entries))
-    values = [found[at] for at in sorted(found)]
+    values = transpose((found[at] for at in sorted(found)), columns.width)
     is_selected = [at in found for at in range(len(source))]
     included.finish()
     columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
@@ -192,17 +189,19 @@ async def build_block_table(
         head.columns, version=head.version, bookkeeping=bookkeeping, is_block=True
     )
     entries = await match_block_rows(table, head, placed, job)
-    found = await read_rows(context, table, entries)
+    found = await RowChunk.read(context, table, entries)
     if isinstance(rows, arrow().Table):
         kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
         block = rows_at(rows, kept) if None in kept else rows
         block = with_columns(block, [*filter(head.settings.reads, block.column_names)])
-        return columns.beside(block, [*map(columns.values, found)])
+        return columns.beside(block, columns.values(found))
     results = ResultTable(context.client.logs.cipher, layout, columns, None)
     included = Included(context.client, head.settings, layout, None, ())
-    for (given, _), entry, row in zip(placed, entries, found, strict=True):
-        task = None if entry.is_erased else given.task or given.rejected_task
-        results.add([TableRow(results.size, row, included.cells(entry, task))])
+    cells = [
+        included.cells(entry, None if entry.is_erased else given.task or given.rejected_task)
+        for (given, _), entry in zip(placed, entries, strict=True)
+    ]
+    results.add(found, cells, ranks=range(len(entries)))
     return await runtime_threads.run(results.to_arrow)
 
 

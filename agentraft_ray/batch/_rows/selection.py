@@ -68,6 +68,11 @@ class Selection:
     row_of: Callable[[Entry], Awaitable[BatchRow]]
     is_wrong: Callable[[Entry], Awaitable[bool]] | None
 
+    @property
+    def is_whole(self) -> bool:
+        """True if no filter was given."""
+        return all(value is None for value in self.filters.values())
+
     async def matches(self, entry: Entry) -> bool:
         """Return True if a row is selected."""
         filters = self.filters
@@ -98,7 +103,7 @@ class Selection:
         else:
             chunks = _read_entries(self.table, sorted(at for at in self.positions if at >= start))
         async for chunk in chunks:
-            yield [entry for entry in chunk if await self.matches(entry)]
+            yield chunk if self.is_whole else [row for row in chunk if await self.matches(row)]
 
 
 def resolve_statuses(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:

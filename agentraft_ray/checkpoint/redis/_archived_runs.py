@@ -219,6 +219,15 @@ class ArchivedRuns:
                 found[row.run_id] = group.records(row.run_id, 0, count)
         return found
 
+    def admissions(self, name: str, run_ids: Sequence[str]) -> dict[str, list[bytes]]:
+        """Return the first record of each of these runs that a file contains."""
+        index = self.index(name)
+        rows = [index.rows[at] for at in map(index.row_numbers.get, run_ids) if at is not None]
+        first: dict[str, bytes] = {}
+        for number in sorted({row.group for row in rows}):
+            first |= self._group(name, number).first_records
+        return {row.run_id: [first[row.run_id]] for row in rows if row.run_id in first}
+
     def blobs(self, pointer: ArchivePointer, name: bytes | None = None) -> dict[bytes, bytes]:
         """Return all blobs of a run, or only the one with this name."""
         row = self._row(pointer)

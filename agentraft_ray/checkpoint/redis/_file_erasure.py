@@ -64,7 +64,7 @@ class ArchiveSearch:
         }
         found = []
         for number in groups:
-            found += files.group(name, index.file_bytes, number).first_records()
+            found += files.group(name, index.file_bytes, number).first_records.items()
         found = [pair for pair in found if pair[0] not in self._in_pages]
         if index.batch:
             self._in_pages.update(run_id for run_id, _ in found)

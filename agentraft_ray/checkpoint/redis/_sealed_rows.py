@@ -7,6 +7,7 @@ erasure finds blank rows and runs in its pages, and reports them as erased.
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -39,8 +40,10 @@ SERIES_FIELD = "pages"
 
 _EXPIRED = b"expired"
 _CHUNK_RUNS = 500
+_PROBE_STRIDE = 50  # The distance between the runs with which `read_admissions` finds pages.
 _CHECKED_PAGES = 4  # More than one, because a single file may be lost.
 _FIND = lua("page_functions", "page_find")
+_MOVED = lua("page_functions", "page_moved")
 _RELEASE = lua("index_functions", "catalog_functions", "page_functions", "page_release")
 
 
@@ -154,14 +157,16 @@ class SealedRows:
         self, batch: str, fields: Sequence[str]
     ) -> tuple[list[bytes | None], dict[str, str]]:
         """Return the value of each field, and the file of each field that is sealed."""
+        keys = self._keys.batch(batch)
         arguments = ("read", msgpack.encode(list(fields)))
         missing = None
         while True:
-            replies = await self._calls.run_script(PAGE_TABLE, self._keys.batch(batch), arguments)
+            replies, encoded_names = await self._calls.run_script(PAGE_TABLE, keys, arguments)
+            names = [name.decode() for name in encoded_names]
             files = {
-                field: reply[0].decode()
+                field: names[reply - 1]
                 for field, reply in zip(fields, replies, strict=True)
-                if isinstance(reply, list)
+                if isinstance(reply, int)
             }
             if missing is not None and missing.file in files.values():
                 positions = [int(field[1:]) for field in files if files[field] == missing.file]
@@ -257,6 +262,31 @@ class SealedRows:
                 found |= await self._archived.run(_look_up, batch, places, self._archived.index)
             earlier = places
             keys = {it: keys[it] for it in places if isinstance(found.get(it), ArchiveFileMissing)}
+        return found
+
+    async def read_admissions(self, run_ids: Sequence[str]) -> dict[str, list[bytes]]:
+        """Return the first record of sealed runs, a page at a time. Any run may be omitted.
+
+        Neighbouring rows share a page, so only a few runs are looked up. The indexes of their pages
+        then name the others.
+        """
+        found: dict[str, list[bytes]] = {}
+        # The caller reads the omitted runs singly, which handles or reports a missing file.
+        with contextlib.suppress(ArchiveFileMissing):
+            probes = await self.find(run_ids[1::_PROBE_STRIDE])
+            pages = {
+                probe.file: probe.run.page
+                for probe in probes.values()
+                if isinstance(probe, Lookup) and probe.run
+            }
+            for file, page in pages.items():
+                records = await self._archived.run(self._archived.admissions, file, run_ids)
+                keys = [self._keys.catalog, self._keys.sealed(page.batch)]
+                keys += [self._keys.core(run_id)[-1] for run_id in records]
+                arguments = (page.series, page.number, file, msgpack.encode([*records]))
+                for moved in await self._calls.run_script(_MOVED, keys, arguments):
+                    del records[moved.decode()]
+                found |= records
         return found
 
     def _find_blocking(self, run_id: str) -> Lookup | None:

@@ -120,10 +120,11 @@ class ReadMethods(RedisStoreBase):
             replies = map(unless_foreign, await pipeline.execute(raise_on_error=False))
             return {run_id: data for run_id, data in zip(part, replies, strict=True) if data}
 
-        pairs = zip(run_ids, map(raise_if_error, await self.metas(run_ids)), strict=True)
+        found = await self._sealed.read_admissions(run_ids) if count == 1 else {}
+        others = [run_id for run_id in run_ids if run_id not in found]
+        pairs = zip(others, map(raise_if_error, await self.metas(others)), strict=True)
         metas = {run_id: meta for run_id, meta in pairs if meta and not meta.expired}
         stored = [run_id for run_id, meta in metas.items() if meta.archived is None]
-        found: dict[str, list[bytes]] = {}
         for part in in_round_trips(stored, metas.__getitem__):
             found |= await self._calls.read(partial(fetch, part), "")
         if pointers := [meta.archived for meta in metas.values() if meta.archived]:

@@ -12,7 +12,8 @@ function operations.enable()
   call('HSET', TABLE, 'pages', (call('HGET', INDEX, 'series') or 0) + 1)
 end
 
-local places = {}  -- The {file} of each page that was read, or false.
+local files = {}  -- The files of the pages that were read.
+local places = {}  -- The index in `files` of each such page, or false.
 
 local function sealed_value(field)
   local position = string.match(field, '^r(%d+)$')
@@ -20,7 +21,8 @@ local function sealed_value(field)
     local number = math.floor(position / PAGE_ROWS)
     if places[number] == nil then
       local file = page_state(INDEX, series, number)
-      places[number] = file and {file} or false
+      files[#files + 1] = file
+      places[number] = file and #files or false
     end
     return places[number]
   end
@@ -32,13 +34,17 @@ local function sealed_value(field)
 end
 
 -- Arguments: an encoded list of fields, because the client packs separate arguments slowly.
--- Returns their values, with {file} in place of a sealed entry.
+-- Returns their values, and a list of files. A sealed entry has the index of its file as its value.
 function operations.read()
-  local values = {}
-  for i, field in ipairs(cmsgpack.unpack(ARGV[2])) do
-    values[i] = call('HGET', TABLE, field) or series and sealed_value(field) or false
+  local fields, values = cmsgpack.unpack(ARGV[2]), {}
+  for first = 1, #fields, PAGE_ROWS do  -- `unpack` is limited by the size of Lua's stack.
+    local last = math.min(first + PAGE_ROWS - 1, #fields)
+    for i, value in ipairs(call('HMGET', TABLE, unpack(fields, first, last))) do
+      local at = first + i - 1
+      values[at] = value or series and sealed_value(fields[at]) or false
+    end
   end
-  return values
+  return {values, files}
 end
 
 -- Arguments: a page's number. Returns the fields of `OpenRows`.
