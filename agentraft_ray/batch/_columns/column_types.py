@@ -12,7 +12,6 @@ import datetime as dt
 import enum
 import functools
 import inspect
-import itertools
 import json
 import math
 import pathlib
@@ -277,28 +276,24 @@ class ColumnType:
         aliases = {"int": "int64", "float": "double", "bytes": "binary", "date": "date32"}
         return pa.type_for_alias((aliases | {"bool": "bool"}).get(self.name, "string"))
 
-    def storable(self, cells: list[Any]) -> list[Any]:
-        """Return a column of cells as values of `arrow_type`."""
-        present = (cell for cell in cells if cell is not None)
-        converted: Iterator[Any]
-        if self.name == "list":
-            lists = list(present)
-            items = iter(self.parts[ITEM].storable([item for cell in lists for item in cell]))
-            converted = (list(itertools.islice(items, len(cell))) for cell in lists)
-        elif self.name == "record":
-            records = list(present)
-            fields = [
-                part.storable([record[key] for record in records])
-                for key, part in self.shown.items()
-            ]
-            converted = zip(*fields, strict=True)  # Arrow accepts a tuple for a struct.
-        elif self.name == "json":
-            converted = (json_text(json_value(cell)) for cell in present)
-        elif self.name == "any" or self.digits + self._arrow_scale > 76:
-            converted = map(cell_text, present)
-        else:
-            return cells
-        return [None if cell is None else next(converted) for cell in cells]
+    @property
+    def needs_conversion(self) -> bool:
+        """True if a cell may differ from its value in Arrow. See `storable`."""
+        is_text = self.name in ("json", "any") or self.digits + self._arrow_scale > 76
+        return is_text or any(part.needs_conversion for part in self.parts.values())
+
+    def storable(self, cell: Any) -> Any:
+        """Return a cell as a value of `arrow_type`."""
+        match self.name:
+            case _ if cell is None:
+                return None
+            case "list":
+                return list(map(self.parts[ITEM].storable, cell))
+            case "record":
+                return {key: part.storable(cell[key]) for key, part in self.shown.items()}
+            case "json":
+                return json_text(json_value(cell))
+        return cell_text(cell) if self.needs_conversion else cell
 
 
 def _round_decimal(number: Decimal, problems: set[str]) -> Decimal:

@@ -49,7 +49,6 @@ __all__ = [
     "merge_columns",
     "scalar_kind",
     "split_into_columns",
-    "transpose",
     "union",
     "with_locations",
 ]
@@ -144,8 +143,6 @@ def with_locations(value: Any, depth: int = 0) -> Any:
 
     A folder becomes the path at which it was captured.
     """
-    if type(value) in (str, int, float):
-        return value
     if isinstance(value, Folder):
         return printable(str(original_path(value)))
     if isinstance(value, File):
@@ -157,17 +154,12 @@ def with_locations(value: Any, depth: int = 0) -> Any:
     return value
 
 
-def transpose(rows: Iterable[Sequence[Any]], width: int) -> Columns:
-    """Return the `width` columns of any number of rows."""
-    return list(map(list, zip(*rows, strict=True))) or [[] for _ in range(width)]
-
-
 class StoredRows(Protocol):
     """The rows from which `ResultColumns` builds cells. See `RowChunk` for the methods."""
 
-    entries: Sequence[Entry]
-
-    def decode(self) -> list[Any]: ...
+    @property
+    def entries(self) -> Sequence[Entry]: ...
+    def decode(self) -> Iterable[Any]: ...
     def decode_data(self) -> list[Any] | None: ...
     def describe(self, outputs: Sequence[Any]) -> list[BatchRow]: ...
 
@@ -179,6 +171,9 @@ class ResultColumns:
         outputs: The output columns of the batch, from `merge_columns`.
         version: The pipeline version that last ran the batch, or "" to mark no row as stale.
         is_block: Whether the table is one of several that must have the same schema.
+
+    Attributes:
+        indices: The indices of the columns in `values`.
     """
 
     def __init__(
@@ -215,7 +210,7 @@ class ResultColumns:
         self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
         more = {name: parse(kind) for name, kind in _BOOKKEEPING.items()} | {"output": whole}
         self._kinds = self._main | {("row_", name): it for name, it in more.items() if bookkeeping}
-        self.width = len(self._kinds)
+        self.indices = range(len(self._kinds))
 
     def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
         """Name the columns. Inputs keep their names first, and then the status and reason."""
@@ -253,17 +248,17 @@ class ResultColumns:
         if outputs is not None and self._output.holds(outputs):
             cells, others, problems = outputs, [], [()] * len(outputs)
         else:
-            fitted = map(self._fit, rows.entries, rows.decode())
-            outputs, cells, others, problems = transpose(fitted, 4)
+            fitted = list(map(self._fit, rows.entries, rows.decode(), strict=True))
+            outputs, cells, others, problems = ([row[at] for row in fitted] for at in range(4))
         has_fields = self._output.name == "record"
-        values = [cells]
-        if has_fields:
-            values = [[cell and cell[name] for cell in cells] for name in self._output.shown]
-        if self._other is not None:
-            values.append(others)
-        values += steps or ([None] * len(cells) for _ in self._steps)
-        values.append([entry.status for entry in rows.entries])
-        values.append(list(map(self._reason, rows.entries, problems)))
+        fields = ([cell and cell[name] for cell in cells] for name in self._output.shown)
+        values = [
+            *(fields if has_fields else [cells]),
+            *([] if self._other is None else [others]),
+            *(steps or ([None] * len(cells) for _ in self._steps)),
+            [entry.status for entry in rows.entries],
+            list(map(self._reason, rows.entries, problems, strict=True)),
+        ]
         if self._has_bookkeeping:
             records = list(map(_bookkeeping, rows.describe(outputs)))
             values += ([record[name] for record in records] for name in _BOOKKEEPING)
@@ -409,7 +404,10 @@ class ResultRows:
     def arrays(self, nested: Mapping[str, list[Any]]) -> list[Any]:
         """Return the flat columns of nested columns as Arrow arrays."""
         return [
-            arrow().array(kind.storable(column), kind.arrow_type())
+            arrow().array(
+                list(map(kind.storable, column)) if kind.needs_conversion else column,
+                kind.arrow_type(),
+            )
             for column, (_, kind) in zip(self.flatten(nested), self.columns.values(), strict=True)
         ]
 

@@ -158,6 +158,7 @@ class Exporter:
         self._parquet: Any = None
         self._workbook: Workbook | None = None
         self._group: list[Any] = []
+        self._group_bytes = 0
 
     def write_next(self) -> int:
         """Write the next chunk of rows and return their number, which is 0 at the end."""
@@ -166,7 +167,8 @@ class Exporter:
         file = self._file or self._start_file()
         if self._parquet is not None:
             self._group.append(chunk)
-            if sum(table.nbytes for table in self._group) >= _MAX_GROUP_BYTES:
+            self._group_bytes += chunk.nbytes
+            if self._group_bytes >= _MAX_GROUP_BYTES:
                 self._write_group()
             if not self._suffix and file.tell() >= _MAX_PART_BYTES:
                 self._end_file()
@@ -209,7 +211,7 @@ class Exporter:
     def _write_group(self) -> None:
         if self._group:
             self._parquet.write_table(concat_tables(self._group))
-            self._group = []
+            self._group, self._group_bytes = [], 0
 
     def _end_file(self) -> None:
         if self._parquet is not None:

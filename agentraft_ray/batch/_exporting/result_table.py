@@ -16,8 +16,7 @@ import sqlite3
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import msgpack
 
@@ -44,57 +43,31 @@ __all__ = ["ResultTable"]
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_BLOCK_BYTES = 64 * 1024 * 1024  # SQLite rejects a value of 1 GB.
+# A stored input column has its name as its key, and a result column its index. These two remain.
+_RANKS, _LABELS = -1, -2
 _MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
-
-
-class _Block(NamedTuple):
-    """Some rows, as columns that are encoded separately. `labels` are encoded index labels."""
-
-    ranks: list[int]
-    labels: list[bytes | None]
-    inputs: dict[str, bytes]
-    results: list[bytes]
-
-
-class _Chunk:
-    """The blocks of one range of ranks. Its methods return columns in the order of the ranks."""
-
-    def __init__(self, blocks: Sequence[_Block]) -> None:
-        self._blocks = blocks
-        ranks = [rank for block in blocks for rank in block.ranks]
-        self._order = sorted(range(len(ranks)), key=ranks.__getitem__)
-
-    def _join(self, parts: Iterable[list[Any]]) -> list[Any]:
-        return _take(list(itertools.chain.from_iterable(parts)), self._order)
-
-    def input(self, name: str) -> list[Any]:
-        return self._join(
-            decode_output(block.inputs[name]) if name in block.inputs else [None] * len(block.ranks)
-            for block in self._blocks
-        )
-
-    def results(self) -> Columns:
-        columns = zip(*(block.results for block in self._blocks), strict=True)
-        return [self._join(map(decode_output, parts)) for parts in columns]
-
-    def labels(self) -> list[Any]:
-        return self._join(
-            [
-                rank if label is None else decode_output(label)
-                for rank, label in zip(block.ranks, block.labels, strict=True)
-            ]
-            for block in self._blocks
-        )
 
 
 def _take(column: Sequence[Any], indices: Iterable[int]) -> list[Any]:
     return [column[at] for at in indices]
 
 
+def _join_blocks(blocks: Iterable[tuple[int, dict[str | int, bytes]]], key: str | int) -> list[Any]:
+    """Return one column of some blocks. A block has only the input columns of its own rows."""
+    return [
+        cell
+        for size, parts in blocks
+        for cell in (decode_output(parts[key]) if key in parts else [None] * size)
+    ]
+
+
 class ResultTable:
     """A table that sorts its rows by rank, in a database that moves to disk beyond 2 MB.
 
     Call `add` for all rows first, because any row may add a column or change its type.
+
+    A chunk has the rows of `CHUNK_ROWS` consecutive ranks. The rows that enter a chunk together are
+    stored as one block of encoded columns, so rows that arrive in order need no work of their own.
 
     Args:
         cipher: Encrypts the rows on disk.
@@ -135,37 +108,39 @@ class ResultTable:
         ranks: Sequence[int] | None = None,
     ) -> None:
         """Add rows in any order, with their input cells. A rank is by default the row's place."""
-        ranks = ranks or [entry.place for entry in rows.entries]
         names = dict.fromkeys(itertools.chain.from_iterable(cells))
-        values = self._results.values(rows, steps)
         self._inputs |= names
-        self.size += len(ranks)
-
-        def store(indices: Sequence[int]) -> None:
-            block = _Block(
-                _take(ranks, indices),
-                [rows.entries[at].label for at in indices],
-                {name: encode_output([cells[at].get(name) for at in indices]) for name in names},
-                [encode_output(_take(column, indices)) for column in values],
-            )
-            data = msgpack.encode(block)
-            if len(data) > _MAX_BLOCK_BYTES and len(indices) > 1:
-                for at in indices:
-                    store([at])
-            else:
-                stored = block.ranks[0] // CHUNK_ROWS, self._cipher.encrypt_blob("spool", b"", data)
-                self._db.execute("INSERT INTO blocks VALUES (?, ?)", stored)
-
+        self.size += len(cells)
+        ranks = ranks or [entry.place for entry in rows.entries]
+        columns: dict[str | int, Sequence[Any]] = {
+            _RANKS: ranks,
+            _LABELS: [entry.label for entry in rows.entries],
+            **{name: [row.get(name) for row in cells] for name in names},
+            **dict(enumerate(self._results.values(rows, steps))),
+        }
         order = sorted(range(len(ranks)), key=ranks.__getitem__)
-        for _, indices in itertools.groupby(order, lambda at: ranks[at] // CHUNK_ROWS):
-            store(list(indices))
+        blocks = [
+            [*rows] for _, rows in itertools.groupby(order, lambda at: ranks[at] // CHUNK_ROWS)
+        ]
+        for block in blocks:
+            parts = {key: encode_output(_take(column, block)) for key, column in columns.items()}
+            if len(block) > 1 and sum(map(len, parts.values())) > _MAX_BLOCK_BYTES:
+                blocks.extend([at] for at in block)
+                continue
+            data = self._cipher.encrypt_blob("spool", b"", msgpack.encode((len(block), parts)))
+            self._db.execute(
+                "INSERT INTO blocks VALUES (?, ?)", (ranks[block[0]] // CHUNK_ROWS, data)
+            )
 
-    def _chunks(self) -> Iterator[_Chunk]:
-        """Yield the rows in chunks, in the order of their ranks."""
+    def _chunks(self, keys: Iterable[str | int]) -> Iterator[Columns]:
+        """Yield some columns of each chunk, in the order of the ranks."""
         decrypt = partial(self._cipher.decrypt_blob, "spool", b"")
         cursor = self._db.execute("SELECT chunk, data FROM blocks ORDER BY chunk, rowid")
-        for _, stored in itertools.groupby(cursor, itemgetter(0)):
-            yield _Chunk([msgpack.decode(decrypt(data), type=_Block) for _, data in stored])
+        for _, stored in itertools.groupby(cursor, lambda row: row[0]):
+            blocks = [msgpack.decode(decrypt(data)) for _, data in stored]
+            ranks, *columns = (_join_blocks(blocks, key) for key in (_RANKS, *keys))
+            order = sorted(range(len(ranks)), key=ranks.__getitem__)
+            yield [_take(column, order) for column in columns]
 
     @property
     def inputs(self) -> list[str]:
@@ -175,7 +150,7 @@ class ResultTable:
     @cached_property
     def form(self) -> ResultRows:
         """The other columns."""
-        examples = (lambda: map(_Chunk.results, self._chunks())) if self._infers_types else None
+        examples = partial(self._chunks, self._results.indices) if self._infers_types else None
         return self._results.arrange(self._inputs, self._explode, examples)
 
     def warn_about_names(self) -> None:
@@ -184,13 +159,14 @@ class ResultTable:
 
     def columns(self) -> Iterator[dict[str, list[Any]]]:
         """Yield the rows in chunks, each with its nested columns by name."""
-        for chunk in self._chunks():
-            origins, results = self.form.build(chunk.results())
-            yield {name: _take(chunk.input(name), origins) for name in self._inputs} | results
+        for chunk in self._chunks([*self._inputs, *self._results.indices]):
+            origins, results = self.form.build(chunk[len(self._inputs) :])
+            inputs = zip(self._inputs, chunk, strict=False)
+            yield {name: _take(column, origins) for name, column in inputs} | results
 
     def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
-        for chunk in self._chunks() if names else ():
-            yield from ((name, chunk.input(name)) for name in names)
+        for chunk in self._chunks(names) if names else ():
+            yield from zip(names, chunk, strict=True)
 
     def _exact(self, types: dict[str, Any]) -> dict[str, Any]:
         """Return the types that hold every value of their column unchanged."""
@@ -276,9 +252,11 @@ class ResultTable:
                     frame[name] = frame[name].astype(layout.dtypes[name])
         frame.index = pd.Index(
             [
-                label
-                for chunk in self._chunks()
-                for label in _take(chunk.labels(), self.form.build(chunk.results())[0])
+                ranks[at] if labels[at] is None else decode_output(labels[at])
+                for ranks, labels, *values in self._chunks(
+                    [_RANKS, _LABELS, *self._results.indices]
+                )
+                for at in self.form.build(values)[0]
             ]
         )
         if frame.index.nlevels != len(layout.index):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from typing import Any, Self
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, Self
 
 from agentraft_ray._batch_table.entry import Entry, Result
 from agentraft_ray._batch_table.table import BatchTable
@@ -15,6 +16,7 @@ from agentraft_ray._folders.bases import current_keeper
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import TypeMismatch
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.batch._context import BatchContext
 from agentraft_ray.batch._exporting.included import read_row_tasks, result_run
 from agentraft_ray.batch._results import BatchRow
@@ -26,21 +28,14 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 __all__ = ["RowChunk", "build_row", "read_rows"]
 
 
-class RowChunk:
+class RowChunk(NamedTuple):
     """Some entries with their encoded outputs, which are decoded only as far as they are needed."""
 
-    def __init__(
-        self,
-        context: BatchContext,
-        table: BatchTable,
-        entries: Sequence[Entry],
-        outputs: Sequence[bytes | None],
-    ) -> None:
-        self.entries = entries
-        self._client = context.client
-        self._type = context.compiled.output_types[-1] if context.compiled else None
-        self._table = table
-        self._outputs = outputs
+    client: Client
+    table: BatchTable
+    output_type: OutputType | None
+    entries: Sequence[Entry]
+    outputs: Sequence[bytes | None]
 
     @classmethod
     async def read(cls, context: BatchContext, table: BatchTable, entries: Sequence[Entry]) -> Self:
@@ -53,34 +48,32 @@ class RowChunk:
         ]
         large = iter(await asyncio.gather(*reads))
         outputs = [(result.output or next(large)) if result else None for result in results]
-        return cls(context, table, entries, outputs)
+        output_type = context.compiled.output_types[-1] if context.compiled else None
+        return cls(context.client, table, output_type, entries, outputs)
 
-    def decode(self) -> list[Any]:
-        """Return the outputs, in the pipeline's classes where they fit."""
-        return list(map(self._decode, self.entries, self._outputs))
-
-    def _decode(self, entry: Entry, data: bytes | None) -> Any:
-        if data is None:
-            return None
-        run_id = result_run(self._table, entry)
-        blobs = RunBlobs(self._client.store, self._client.logs.cipher, run_id)
-        with assigned(current_keeper, blobs.keeper()):
-            return PastType(self._type).decode(data)
+    def decode(self) -> Iterator[Any]:
+        """Yield the outputs, in the pipeline's classes where they fit."""
+        for entry, data in zip(self.entries, self.outputs, strict=True):
+            blobs = RunBlobs(
+                self.client.store, self.client.logs.cipher, result_run(self.table, entry)
+            )
+            with assigned(current_keeper, blobs.keeper()):
+                output = data and PastType(self.output_type).decode(data)
+            yield output
 
     def decode_data(self) -> list[Any] | None:
         """Return the outputs without building their classes, or None if a class has changed."""
-        decode = decode_output if self._type is None else self._type.data_codec.decode
-        try:
-            return [data and decode(data) for data in self._outputs]
-        except TypeMismatch:
-            return None
+        decode = self.output_type.data_codec.decode if self.output_type else decode_output
+        with contextlib.suppress(TypeMismatch):
+            return [data and decode(data) for data in self.outputs]
+        return None
 
     def describe(
-        self, outputs: Sequence[Any], tasks: Mapping[int, TaskRecord] | None = None
+        self, outputs: Iterable[Any], tasks: Mapping[int, TaskRecord] | None = None
     ) -> list[BatchRow]:
         """Return the public rows, given their decoded outputs and their tasks by position."""
         return [
-            build_row(self._table, entry, output, tasks.get(entry.position) if tasks else None)
+            build_row(self.table, entry, output, tasks.get(entry.position) if tasks else None)
             for entry, output in zip(self.entries, outputs, strict=True)
         ]
 

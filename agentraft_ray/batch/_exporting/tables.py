@@ -14,7 +14,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._columns.arrow_views import rows_at
 from agentraft_ray.batch._columns.output_columns import columns_in_use
-from agentraft_ray.batch._columns.schema import ResultColumns, arrow, transpose
+from agentraft_ray.batch._columns.schema import ResultColumns, arrow
 from agentraft_ray.batch._context import BatchContext, read_head
 from agentraft_ray.batch._exporting.export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._exporting.export_target import ExportTarget
@@ -166,7 +166,8 @@ async def join_results(context: BatchContext, selection: Selection, view: TableV
             _, steps = await included.read(table, rows.entries)
             found.update(zip(shown, zip(*columns.values(rows, steps), strict=True), strict=True))
             advance(len(entries))
-    values = transpose((found[at] for at in sorted(found)), columns.width)
+    ordered = [found[at] for at in sorted(found)]
+    values = [[row[index] for row in ordered] for index in columns.indices]
     is_selected = [at in found for at in range(len(source))]
     included.finish()
     columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
