@@ -57,6 +57,7 @@ _log = logging.getLogger("agentraft_ray")
 
 Record = dict[str, Any]
 Columns = list[list[Any]]
+_Fitted = tuple[Any, Any, Sequence[str], Record]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
 _OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
@@ -159,9 +160,8 @@ class StoredRows(Protocol):
 
     @property
     def entries(self) -> Sequence[Entry]: ...
-    def decode(self) -> Iterable[Any]: ...
     def decode_data(self) -> list[Any] | None: ...
-    def describe(self, outputs: Sequence[Any]) -> list[BatchRow]: ...
+    def describe(self, tasks: Mapping[int, Any]) -> list[BatchRow]: ...
 
 
 class ResultColumns:
@@ -242,43 +242,41 @@ class ResultColumns:
 
     def values(self, rows: StoredRows, steps: Columns | None = None) -> Columns:
         """Return the nested cells of some rows. Missing or mistyped fields become None."""
-        # Classes cost far more than all other work, and most outputs need none.
-        needs_classes = self._other is not None or not self._output.holds([])
-        outputs = None if needs_classes else rows.decode_data()
+        # Public rows and their classes cost more than all other work, and most tables need neither.
+        needs_rows = self._has_bookkeeping or self._other is not None or not self._output.holds([])
+        outputs = None if needs_rows else rows.decode_data()
         if outputs is not None and self._output.holds(outputs):
-            cells, others, problems = outputs, [], [()] * len(outputs)
+            fitted: list[_Fitted] = [(output, None, (), {}) for output in outputs]
         else:
-            fitted = list(map(self._fit, rows.entries, rows.decode(), strict=True))
-            outputs, cells, others, problems = ([row[at] for row in fitted] for at in range(4))
-        has_fields = self._output.name == "record"
+            fitted = list(map(self._fit, rows.describe({})))
+        cells, others, problems, bookkeeping = (
+            list[Any](row[at] for row in fitted) for at in range(4)
+        )
         fields = ([cell and cell[name] for cell in cells] for name in self._output.shown)
-        values = [
-            *(fields if has_fields else [cells]),
+        return [
+            *(fields if self._output.name == "record" else [cells]),
             *([] if self._other is None else [others]),
             *(steps or ([None] * len(cells) for _ in self._steps)),
             [entry.status for entry in rows.entries],
             list(map(self._reason, rows.entries, problems, strict=True)),
+            *([row[key] for row in bookkeeping] for _, key in list(self._kinds)[len(self._main) :]),
         ]
-        if self._has_bookkeeping:
-            records = list(map(_bookkeeping, rows.describe(outputs)))
-            values += ([record[name] for record in records] for name in _BOOKKEEPING)
-            values += [outputs] if has_fields else []
-        return values
 
-    def _fit(self, entry: Entry, source: Any) -> tuple[Any, Any, Any, list[str]]:
-        """Return an output's plain data, its cell, its cell in `_other`, and its problems."""
+    def _fit(self, row: BatchRow) -> _Fitted:
+        """Return a row's cell in `_output`, its cell in `_other`, its problems and bookkeeping."""
         problems = set[str]()
         other = None
         try:
-            output = plain(source)
-            cell = self._output.fit(output, source, problems)
+            output = plain(row.output)
+            cell = self._output.fit(output, row.output, problems)
             if self._other is not None and MISFIT in problems:
                 problems.discard(MISFIT)
-                other = self._other.fit(output, source, problems)
+                other = self._other.fit(output, row.output, problems)
         except OutputNotEncodable as error:
-            name = f"at position {entry.position}" if entry.id is None else repr(entry.id)
+            name = f"at position {row.position}" if row.id is None else repr(row.id)
             raise OutputNotEncodable(f"Row {name}: {error}") from None
-        return output, cell, other, sorted(problems)
+        bookkeeping = _bookkeeping(row) | {"output": output} if self._has_bookkeeping else {}
+        return cell, other, sorted(problems), bookkeeping
 
     def _reason(self, entry: Entry, problems: Sequence[str]) -> str | None:
         notes = [entry.reason] if entry.reason else []

@@ -43,7 +43,7 @@ __all__ = ["ResultTable"]
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_BLOCK_BYTES = 64 * 1024 * 1024  # SQLite rejects a value of 1 GB.
-# A stored input column has its name as its key, and a result column its index. These two remain.
+# The keys of two stored columns. That of an input is its name, and that of a result its index.
 _RANKS, _LABELS = -1, -2
 _MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
 
@@ -120,7 +120,7 @@ class ResultTable:
         }
         order = sorted(range(len(ranks)), key=ranks.__getitem__)
         blocks = [
-            [*rows] for _, rows in itertools.groupby(order, lambda at: ranks[at] // CHUNK_ROWS)
+            [*block] for _, block in itertools.groupby(order, lambda at: ranks[at] // CHUNK_ROWS)
         ]
         for block in blocks:
             parts = {key: encode_output(_take(column, block)) for key, column in columns.items()}

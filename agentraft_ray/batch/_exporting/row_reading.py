@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
 from agentraft_ray._batch_table.entry import Entry, Result
@@ -51,31 +50,25 @@ class RowChunk(NamedTuple):
         output_type = context.compiled.output_types[-1] if context.compiled else None
         return cls(context.client, table, output_type, entries, outputs)
 
-    def decode(self) -> Iterator[Any]:
-        """Yield the outputs, in the pipeline's classes where they fit."""
+    def describe(self, tasks: Mapping[int, TaskRecord]) -> list[BatchRow]:
+        """Return the public rows, given the tasks to show by position."""
+        rows = []
         for entry, data in zip(self.entries, self.outputs, strict=True):
             blobs = RunBlobs(
                 self.client.store, self.client.logs.cipher, result_run(self.table, entry)
             )
             with assigned(current_keeper, blobs.keeper()):
                 output = data and PastType(self.output_type).decode(data)
-            yield output
+                rows.append(build_row(self.table, entry, output, tasks.get(entry.position)))
+        return rows
 
     def decode_data(self) -> list[Any] | None:
         """Return the outputs without building their classes, or None if a class has changed."""
         decode = self.output_type.data_codec.decode if self.output_type else decode_output
-        with contextlib.suppress(TypeMismatch):
+        try:
             return [data and decode(data) for data in self.outputs]
-        return None
-
-    def describe(
-        self, outputs: Iterable[Any], tasks: Mapping[int, TaskRecord] | None = None
-    ) -> list[BatchRow]:
-        """Return the public rows, given their decoded outputs and their tasks by position."""
-        return [
-            build_row(self.table, entry, output, tasks.get(entry.position) if tasks else None)
-            for entry, output in zip(self.entries, outputs, strict=True)
-        ]
+        except TypeMismatch:
+            return None
 
 
 async def read_rows(
@@ -83,8 +76,7 @@ async def read_rows(
 ) -> list[BatchRow]:
     """Return the rows of some entries. Raises RunExpired if a large output has expired."""
     tasks = await read_row_tasks(context.client.logs, table, entries) if with_inputs else {}
-    chunk = await RowChunk.read(context, table, entries)
-    return chunk.describe(chunk.decode(), tasks)
+    return (await RowChunk.read(context, table, entries)).describe(tasks)
 
 
 def build_row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) -> BatchRow:

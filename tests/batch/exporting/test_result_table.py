@@ -16,6 +16,7 @@ from pandas.testing import assert_frame_equal
 
 from agentraft_ray import Coordinator, File, InMemoryCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.batch._exporting import result_table
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 
@@ -194,3 +195,19 @@ def test_output_of_an_earlier_version_is_marked_until_it_is_retried() -> None:
     assert reasons("1") == [None]
     assert "another version" in reasons("2")[0]
     assert reasons("2", retries=True) == [None]
+
+
+@pytest.mark.parametrize("max_block_bytes", [1, 2**20])
+async def test_rows_of_several_chunks_follow_a_shuffled_input(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch, max_block_bytes: int
+) -> None:
+    monkeypatch.setattr(result_table, "CHUNK_ROWS", 4)
+    monkeypatch.setattr(result_table, "_MAX_BLOCK_BYTES", max_block_bytes)
+    await batch_of(coordinator, tickets(10)).run()
+    ids = [7, 2, 10, 9, 0, 5, 3, 8, 1, 6, 4]
+    rows = [{"id": id_, "late": "x"} if id_ == 10 else {"id": id_} for id_ in ids]
+    await batch_of(coordinator, rows).run()
+    table = await stored(coordinator).to_arrow()
+    assert table["id"].to_pylist() == ids
+    assert table["total"].to_pylist() == [10 * id_ for id_ in ids]
+    assert table["late"].to_pylist() == [row.get("late") for row in rows]

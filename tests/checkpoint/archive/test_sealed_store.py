@@ -278,3 +278,26 @@ async def test_prune_reports_a_page_that_has_just_changed_as_kept(store: Any) ->
     report = await stores.prune(store)
     assert (report.run_ids, report.kept) == ((), 1)
     assert len(await store.read(run_id)) == 3
+
+
+@pytest.mark.parametrize("change", ["none", "erase", "delete", "seal", "expire"])
+async def test_first_records_of_a_page_match_single_reads(store: Any, change: str) -> None:
+    run_ids = [(await sealed_run(store)).run_id for _ in range(3)]
+    await store.read_first(run_ids, 1)  # The cached file must not hide a change.
+    if change == "erase":
+        await store.erase_runs(run_ids[:1])
+    elif change == "delete":
+        await store.delete_batch()
+        await store.delete_run(run_ids[0])
+    elif change == "seal":
+        run_ids.append((await sealed_run(store)).run_id)
+    elif change == "expire":
+        [page] = (await store.pages.containing(run_ids[:1])).values()
+        await store.delete_batch()
+        await store.pages.delete_logs(page)
+    singly = {}
+    for run_id in run_ids:
+        singly |= await store.read_first([run_id], 1)
+    assert len(singly) == {"none": 3, "seal": 4, "expire": 0}.get(change, 2)
+    assert await store._sealed.read_admissions(run_ids) == singly
+    assert await store.read_first(run_ids, 1) == singly
