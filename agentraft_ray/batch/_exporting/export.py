@@ -149,7 +149,9 @@ class Exporter:
         self._labels = labels
         self._results = results
         self._suffix = _suffix(destination)
-        self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.columns()
+        self._chunks: Iterator[Any] = (
+            results.tables() if self._suffix in ("", ".parquet") else results.columns()
+        )
         self._location, self._name = split_destination(destination)
         self._is_local = not self._location.url.startswith("s3://")
         self._folder = Path(self._location.url if self._is_local else tempfile.gettempdir())

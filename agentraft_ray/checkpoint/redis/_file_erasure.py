@@ -62,7 +62,7 @@ class ArchiveSearch:
             and row.run_id not in self._known
             and row.run_id not in self._in_pages
         }
-        found = []
+        found: list[tuple[str, bytes]] = []
         for number in groups:
             found += files.group(name, index.file_bytes, number).first_records.items()
         found = [pair for pair in found if pair[0] not in self._in_pages]
