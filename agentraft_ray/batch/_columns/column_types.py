@@ -85,6 +85,7 @@ class ColumnType:
         is_computed: Whether the value is a property of its record, and is not stored.
         scale: The decimal places of the decimals that `fit` has seen.
         digits: Their digits before the point.
+        has_zone: Whether the times that `fit` has seen have a zone. Both values if they differ.
     """
 
     name: str
@@ -92,6 +93,7 @@ class ColumnType:
     is_computed: bool = False
     scale: int = 0
     digits: int = 1
+    has_zone: frozenset[bool] = frozenset()
 
     @classmethod
     def parse(cls, text: str) -> ColumnType:
@@ -140,9 +142,10 @@ class ColumnType:
         return ColumnType("text" if names <= {*_WRITTEN_AS_TEXT} else "json")
 
     def for_blocks(self) -> ColumnType:
-        """Return this type with decimals that have the same Arrow type in every table."""
+        """Return this type with decimals and times that have the same Arrow type in every table."""
         parts = {key: part.for_blocks() for key, part in self.parts.items()}
-        return replace(self, name="fixed" if self.name == "decimal" else self.name, parts=parts)
+        name = "fixed" if self.name == "decimal" else self.name
+        return replace(self, name=name, parts=parts, has_zone=frozenset({False, True}))
 
     def holds(self, column: Sequence[Any]) -> bool:
         """Return True if all values already are cells of this type, so that none needs `fit`."""
@@ -157,8 +160,8 @@ class ColumnType:
                 )
             case "list":
                 return self.parts[ITEM].holds([item for value in values for item in value])
-            case "int" | "decimal" if values:  # Their size matters too.
-                sized = values if self.name == "decimal" else (min(values), max(values))
+            case "int" | "decimal" | "timestamp" if values:  # Their size or zone matters too.
+                sized = (min(values), max(values)) if self.name == "int" else values
                 return all(self.fit(value, None, set()) is not None for value in sized)
         return True
 
@@ -216,6 +219,9 @@ class ColumnType:
                 self.scale = max(self.scale, -int(number.as_tuple().exponent))  # NaN raises.
                 self.digits = max(self.digits, number.adjusted() + 1)
                 return number
+            case "timestamp", "timestamp":
+                self.has_zone |= {value.utcoffset() is not None}
+                return value
             case "fixed", "decimal" | "int" | "float" if Decimal(value).is_finite():
                 return _round_decimal(Decimal(str(value)), problems)
             case name, own if name == own and (name != "int" or -(2**63) <= value < 2**63):
@@ -258,7 +264,7 @@ class ColumnType:
         return max(self.scale, _MIN_SCALE)
 
     def arrow_type(self) -> Any:
-        """Return the `pyarrow.DataType`. Decimals with more than 76 digits are text."""
+        """Return the `pyarrow.DataType`. Decimals of over 76 digits, and mixed times, are text."""
         pa = arrow()
         match self.name:
             case "list":
@@ -271,8 +277,8 @@ class ColumnType:
                 return pa.decimal128(38, self._arrow_scale)
             case "decimal" if self.digits + self._arrow_scale <= 76:
                 return pa.decimal256(76, self._arrow_scale)
-            case "timestamp":
-                return pa.timestamp("us", "UTC")
+            case "timestamp" if not self.needs_conversion:
+                return pa.timestamp("us", None if False in self.has_zone else "UTC")
         aliases = {"int": "int64", "float": "double", "bytes": "binary", "date": "date32"}
         return pa.type_for_alias((aliases | {"bool": "bool"}).get(self.name, "string"))
 
@@ -280,6 +286,7 @@ class ColumnType:
     def needs_conversion(self) -> bool:
         """True if a cell may differ from its value in Arrow. See `storable`."""
         is_text = self.name in ("json", "any") or self.digits + self._arrow_scale > 76
+        is_text |= self.name == "timestamp" and len(self.has_zone) > 1
         return is_text or any(part.needs_conversion for part in self.parts.values())
 
     def storable(self, cell: Any) -> Any:
