@@ -79,7 +79,9 @@ class Origin(msgspec.Struct, frozen=True):
     Attributes:
         skipped: The number of the batch's rows that could not be drawn, by reason.
         reused_tools: See `BatchComparison`, also for `live_rows` and `untried_effects`.
-        excluded: A digest of the rows that a diagnosis has kept out of the experiment, or "".
+        is_confirmation: Whether it confirms the plan of a diagnosis, on rows that were not probed.
+        needs_receipts: Whether that diagnosis has found that a row's result depends on the results
+            of its effects. A known answer then cannot judge a row with a changed effect.
         has_probes: Whether the rows are the probes of a diagnosis, which no comparison can use.
     """
 
@@ -90,7 +92,8 @@ class Origin(msgspec.Struct, frozen=True):
     reused_tools: tuple[str, ...] = ()
     live_rows: int = 0
     untried_effects: tuple[str, ...] = ()
-    excluded: str = ""
+    is_confirmation: bool = False
+    needs_receipts: bool = False
     has_probes: bool = False
 
 

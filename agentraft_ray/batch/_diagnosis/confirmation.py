@@ -25,8 +25,6 @@ class ConfirmedRates:
         wrong: The rows that ship a wrong result with the plan, unseen by any human.
         in_review: The rows that a human must read with the plan.
         gain: The change in the share of right rows, from -1 to 1.
-        untried: The number of rows that are right on neither side, and whose effects the plan
-            changes. Such an effect returns an empty value, so a real run may repair these rows.
     """
 
     right_before: Proportion
@@ -34,7 +32,6 @@ class ConfirmedRates:
     wrong: Proportion
     in_review: Proportion
     gain: Estimate
-    untried: int
 
 
 async def grade_confirmation(
@@ -50,7 +47,6 @@ async def grade_confirmation(
     old = Counter[str]()
     new = Counter[str]()
     changes = Counter[int]()
-    untried = 0
     async for pairs in reader.chunks():
         for pair in pairs:
             # A vote's key may ignore free text, so the stored grades may follow other rules.
@@ -61,8 +57,6 @@ async def grade_confirmation(
             old[grades[0]] += 1
             new[grades[1]] += 1
             changes[(grades[1] == "right") - (grades[0] == "right")] += 1
-            if "right" not in grades and pair.new.own.status != "in_review":
-                untried += pair.has_other_effects
     rows = new.total()
     changed = changes[1] + changes[-1]
     return ConfirmedRates(
@@ -71,5 +65,4 @@ async def grade_confirmation(
         wrong=Proportion(new["wrong"], rows),
         in_review=Proportion(comparison.new.in_review, rows),
         gain=paired_change(changes[1], changes[-1], changed, changed, rows),
-        untried=untried,
     )

@@ -12,6 +12,7 @@ from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates
 from agentraft_ray.batch._diagnosis.subjects import Protection
+from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import CostView
@@ -66,8 +67,7 @@ class Diagnosis:
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
         confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
-            the proportions `right_before`, `right`, `wrong` and `in_review`, the `gain`, and the
-            number of `untried` rows, which may be wrong only because a changed effect has not run.
+            the proportions `right_before`, `right`, `wrong` and `in_review`, and the `gain`.
         target: The `target` of the call.
         probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
@@ -192,10 +192,11 @@ class Diagnosis:
             if comparison.differing and comparison.basis is None:
                 names = f"{comparison.old.name} {comparison.new.name}"
                 yield f"  To label them: agentraft batch compare {names} --draw 80 --label"
+            if self.target is not None:
+                yield "  The target was not tested, because some rows are not judged."
             return
         yield f"  Right now: {_rate_text(rates.right_before)}"
-        bound = "at least " if rates.untried else ""
-        yield f"  Right with these lines: {bound}{_rate_text(rates.right)}"
+        yield f"  Right with these lines: {_rate_text(rates.right)}"
         if rates.in_review.count:
             yield f"  A human must read: {_rate_text(rates.in_review)}"
             yield f"  Wrong, and read by no human: {_rate_text(rates.wrong)}"
@@ -205,12 +206,8 @@ class Diagnosis:
             f"  {verdict} is confirmed: {100 * (gain.value or 0):+.0f} points of right rows "
             f"({100 * gain.low:+.0f} to {100 * gain.high:+.0f}). Intervals are 95 %."
         )
-        if rates.untried:
-            yield (
-                f"  The gain may be larger: in {format_count(rates.untried, 'row')} without a "
-                "right result, these lines change an effect. It has not run, so any step that "
-                "reads its result has received an empty value."
-            )
+        if comparison.has_missed_cache:
+            yield f"  {MISSED_CACHE}"
         if self.target is not None:
             reached = 1 - (rates.wrong.rate or 0)
             outcome = "meets" if reached >= self.target else "misses"

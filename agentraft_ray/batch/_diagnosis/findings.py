@@ -56,6 +56,7 @@ class StepFinding:
         strong: The replies of the strong model.
         agreed: The rows in which the second model agrees with the stored output.
         spot_checks: The number of those rows that the strong model has answered too.
+        upheld: The number of disputes in which the strong model agrees with the stored output.
         overruled: The stored outputs that the strong model contradicts.
         shared: The number of those that the second model agrees with.
         fields: The number of overruled outputs in which each field differs.
@@ -68,6 +69,7 @@ class StepFinding:
     strong: list[ProbeReply] = field(default_factory=list)
     agreed: list[StoredRow] = field(default_factory=list)
     spot_checks: int = 0
+    upheld: int = 0
     overruled: list[Overruled] = field(default_factory=list)
     shared: int = 0
     fields: Counter[str] = field(default_factory=Counter)
@@ -112,7 +114,8 @@ class StepFinding:
     def _next_rows(self) -> list[StoredRow]:
         """The rows of the next round, or none if the rate of disputes is low or known."""
         is_round_over = self.rows % _ROUND_ROWS == 0
-        is_quiet = _wilson_bound(self.disputes, self.rows, _Z_90) < _QUIET_RATE
+        # An upheld output shows an error of the second model, and is no evidence against the step.
+        is_quiet = _wilson_bound(self.disputes - self.upheld, self.rows, _Z_90) < _QUIET_RATE
         if is_round_over and (is_quiet or self.disputes >= _ENOUGH_DISPUTES):
             return []
         end = self.rows - self.rows % _ROUND_ROWS + _ROUND_ROWS
@@ -233,7 +236,9 @@ async def _arbitrate(
         finding.strong.append(reply)
         finding.spot_checks += is_spot_check
         stored = row.outputs[finding.subject.position]
-        if reply.data is None or await agree(finding.function, stored, reply.data):
+        is_upheld = await agree(finding.function, stored, reply.data)
+        finding.upheld += is_upheld and not is_spot_check
+        if reply.data is None or is_upheld:
             continue
         finding.overruled.append(Overruled(row, reply.data))
         finding.shared += is_spot_check

@@ -5,7 +5,8 @@ value run again. A step that errs at random would make every earlier change look
 step is also run with the strong model on both inputs.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 
@@ -21,7 +22,7 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._placeholders import value_of
 
-__all__ = ["MAX_FOLLOWED", "follow"]
+__all__ = ["MAX_FOLLOWED", "follow", "needs_receipts"]
 
 _FIRST_FOLLOWED = 3
 MAX_FOLLOWED = 10
@@ -32,40 +33,71 @@ class _Change:
     """A row with the outputs that differ from its stored ones.
 
     Attributes:
-        is_harmful: Whether the change has reached an effect, or a step that fails or cannot run.
+        has_receipts: See `ProbeCall`.
+        is_harmful: Whether the change has reached the result, an effect, or a step that fails or
+            cannot run.
     """
 
-    finding: StepFinding
     row: StoredRow
     outputs: dict[int, bytes]
+    has_receipts: bool = True
     is_harmful: bool = False
 
 
 async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
     """Set `StepFinding.followed`. A step whose first changes all reach the result needs no more."""
-    pipeline = prober.compiled.pipeline
-    last = len(pipeline) - 1
-    parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
-    by_step = {finding.subject.position: finding for finding in findings}
     suspects = [finding for finding in findings if finding.is_suspect]
     for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
-        changes = [
-            _Change(finding, row, {finding.subject.position: data})
+        changes = {
+            _Change(row, {finding.subject.position: data}): finding
             for finding in suspects
             for row, data in finding.overruled[len(finding.followed) : limit]
-        ]
-        for step in TopologicalSorter(parents).static_order():
-            reached = [change for change in changes if _is_read(prober, change, step)]
-            await _run_step(prober, step, by_step, reached)
-        for change in changes:
-            change.finding.followed.append(change.is_harmful or last in change.outputs)
+        }
+        await _propagate(prober, findings, changes)
+        for change, finding in changes.items():
+            finding.followed.append(change.is_harmful)
         suspects = [finding for finding in suspects if not all(finding.followed)]
+
+
+async def needs_receipts(
+    prober: Prober, findings: Sequence[StepFinding], rows: Sequence[StoredRow]
+) -> bool:
+    """Return True if a row ends differently when its effects return empty values.
+
+    In the confirmation, every effect that the plan changes returns such a value.
+    """
+    by_effect = defaultdict(list)
+    for row in rows:
+        for name in {effect.name for effect in row.entry.effects}:
+            by_effect[name].append(row)
+    tested = {row for acting in by_effect.values() for row in acting[:_FIRST_FOLLOWED]}
+    changes = [_Change(row, {}, has_receipts=False) for row in rows if row in tested]
+    await _propagate(prober, findings, changes)
+    return any(change.is_harmful for change in changes)
+
+
+async def _propagate(
+    prober: Prober, findings: Sequence[StepFinding], changes: Collection[_Change]
+) -> None:
+    """Run the steps that each change reaches, and set its `is_harmful`."""
+    pipeline = prober.compiled.pipeline
+    parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
+    by_step = {finding.subject.position: finding for finding in findings}
+    for step in TopologicalSorter(parents).static_order():
+        if reached := [change for change in changes if _is_read(prober, change, step)]:
+            await _run_step(prober, step, by_step, reached)
+    for change in changes:
+        change.is_harmful |= len(pipeline) - 1 in change.outputs
 
 
 def _is_read(prober: Prober, change: _Change, step: int) -> bool:
     """Return True if a step may read a value that has changed."""
     plan = prober.compiled.plan
     changed = [earlier for earlier in change.outputs if plan.depends_on(step, earlier)]
+    # The effects of a child run have the names of the child's steps.
+    may_act = step in change.row.parents or _list_effects(change.row.entry, plan.name(step))
+    if may_act and not (change.has_receipts or change.is_harmful):
+        return True
     if change.is_harmful or not changed:
         return False
     declared = prober.compiled.pipeline.block[step]
@@ -98,7 +130,10 @@ async def _run_step(
     finding = findings.get(step)
     function = finding.function if finding else replace(prober.compiled.functions[step], key=None)
     replies = await prober.run(
-        [ProbeCall(change.row, step, "", change.outputs) for change in changes]
+        [
+            ProbeCall(change.row, step, "", change.outputs, has_receipts=change.has_receipts)
+            for change in changes
+        ]
     )
     differing = list[tuple[_Change, bytes | None]]()
     for change, reply in zip(changes, replies, strict=True):

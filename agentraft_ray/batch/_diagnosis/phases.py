@@ -20,7 +20,7 @@ from agentraft_ray.batch._diagnosis.choice import Plan, add_reviews, choose_vote
 from agentraft_ray.batch._diagnosis.confirmation import grade_confirmation
 from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis
 from agentraft_ray.batch._diagnosis.findings import StepFinding, examine
-from agentraft_ray.batch._diagnosis.following import follow
+from agentraft_ray.batch._diagnosis.following import follow, needs_receipts
 from agentraft_ray.batch._diagnosis.forecast import describe_forecast
 from agentraft_ray.batch._diagnosis.judging import Judged, judge_steps, with_judge
 from agentraft_ray.batch._diagnosis.probe_step import NO_CHECK, build_probe_pipeline
@@ -63,6 +63,7 @@ class BatchDiagnosis:
     _drawn: RowSample = field(init=False)
     _findings: list[StepFinding] = field(default_factory=list, init=False)
     _judged: list[Judged] = field(default_factory=list, init=False)
+    _needs_receipts: bool = field(default=False, init=False)
     _probes: int = field(default=0, init=False)
     _spent: Cost = field(default=FREE, init=False)
 
@@ -77,7 +78,9 @@ class BatchDiagnosis:
             coordinator.compiled, rows, self.models, has_judge=self.judge is not None
         )
         rules = self._build_experiment(coordinator)
-        rules.confirm_tools(await rules.list_known_tools([row.entry for row in rows]))
+        entries = [row.entry for row in rows]
+        await rules.check_read_only(entries)
+        rules.confirm_tools(await rules.list_known_tools(entries))
         self.read_only = rules.read_only
         forecast = describe_forecast(
             subjects,
@@ -144,21 +147,27 @@ class BatchDiagnosis:
             read_only=self.read_only,
             confirm=self.confirm,
             excluded=self._drawn.keys,
+            needs_receipts=self._needs_receipts,
         )
 
     async def _measure(self, subjects: Sequence[Subject], judged: Sequence[int]) -> dict[str, str]:
         """Run the probes, and return the reasons for the steps that they could not measure."""
         unmeasured = dict[str, str]()
-        if subjects:
+        rows = self._drawn.rows
+        confirms_effects = self.sample > 0 and any(row.entry.effects for row in rows)
+        if subjects or confirms_effects:
             voting = [subject.protected("escalate") for subject in subjects]
             async with self._open_prober(voting) as prober:
                 self._findings, unmeasured = await examine(prober, subjects)
                 await follow(prober, self._findings)
+                may_plan = judged or any(finding.is_harmful for finding in self._findings)
+                if confirms_effects and (may_plan or self.target is not None):
+                    self._needs_receipts = await needs_receipts(prober, self._findings, rows)
         if judged and self.judge is not None:
             steps = self.context.require_coordinator().compiled.pipeline.block
             checked = [with_judge(steps[position], self.judge) for position in judged]
             async with self._open_prober(checked, self.judge) as prober:
-                self._judged, unjudged = await judge_steps(prober, judged, self._drawn.rows)
+                self._judged, unjudged = await judge_steps(prober, judged, rows)
             unmeasured |= unjudged
         return unmeasured
 
@@ -234,6 +243,9 @@ class BatchDiagnosis:
             self._spent += head.cost.cost()
         finally:
             await runner.close()
+        # The plan keeps the prompts, so it loses a saving only if the batch has had one.
+        if not any(row.entry.run_cost.cached_tokens for row in self._drawn.rows):
+            comparison = replace(comparison, has_missed_cache=False)
         if comparison.pause and head.pause:
             comparison = replace(comparison, pause=explain_pause(head.pause[0], comparison.pause))
         return replace(

@@ -49,6 +49,7 @@ class ProbeCall(NamedTuple):
         voter: The model, or "" for the step's own model.
         changed: The encoded outputs that replace the stored outputs, by position.
         is_judged: Whether a judge reads the stored output, and the step does not run.
+        has_receipts: Whether an effect returns its stored result if its arguments are unchanged.
     """
 
     row: StoredRow
@@ -56,6 +57,7 @@ class ProbeCall(NamedTuple):
     voter: str = ""
     changed: Mapping[int, bytes] = {}
     is_judged: bool = False
+    has_receipts: bool = True
 
 
 class ProbeReply(NamedTuple):
@@ -157,6 +159,9 @@ class Prober:
         probe = Probe(request.step, request.voter, given)
         tools = scope.read_only if runs_code(self.compiled.pipeline.block[request.step]) else ()
         content = digest_of_parts(row.entry.content, msgpack.encode((probe, tools)))
+        if not request.has_receipts:
+            scope = replace(scope, receipts=())
+            content = digest_of_parts(content, b"without receipts")
         task = replace(row.task, experiment=replace(scope, probe=probe))
         return _name_row(row.entry.key, content, task)
 

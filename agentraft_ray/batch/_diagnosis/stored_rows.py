@@ -9,6 +9,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._batch_table.experiments import read_experiments
 from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray._core.protocol.data.records import CallRecorded, StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
@@ -70,14 +71,18 @@ async def draw_rows(
 ) -> RowSample:
     """Draw the same random rows in every call. If `confirms`, at least half of the rows remain.
 
+    These include the rows of earlier confirmations, which therefore stay valid if the batch changes.
+
     Raises:
         InvalidConfig: Too few of them have succeeded with this version of the pipeline.
     """
+    tried = await _read_confirming_keys(client, table) if confirms else set()
     ended = 0
     drawn = list[Entry]()
     async for chunk in table.scan(("succeeded", "failed", "waiting")):
         entries = [entry for entry in chunk if entry.has_ended and not entry.is_gone]
         ended += len(entries)
+        entries = [entry for entry in entries if entry.key not in tried]
         drawn = heapq.nsmallest(MAX_ROWS, drawn + entries, key=_rank)
     drawn = drawn[: ended // 2 if confirms else ended]
     rows = []
@@ -95,6 +100,15 @@ async def draw_rows(
             "the stale ones."
         )
     return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
+
+
+async def _read_confirming_keys(client: Client, table: BatchTable) -> set[str]:
+    keys = set[str]()
+    for name, head in (await read_experiments(client.logs, table.name, await table.head())).items():
+        if head.origin is not None and head.origin.is_confirmation:
+            async for entries in BatchTable(client.logs, name).scan():
+                keys.update(entry.key for entry in entries)
+    return keys
 
 
 def _rank(entry: Entry) -> bytes:

@@ -237,6 +237,7 @@ class _Tally:
         self._new = _Totals()
         self._rows = 0
         self._edited = 0
+        self._without_receipts = 0
         self._differing: list[_Differing] = []
         self._stored = DiskList(StoredDifference, reader.client.logs.cipher)
         self._fields = Counter[str]()
@@ -250,6 +251,7 @@ class _Tally:
         for pair in pairs:
             self._rows += 1
             self._edited += pair.old.step != LAST_STEP
+            self._without_receipts += reader.lacks_receipt(pair)
             self._old.add(pair.old)
             self._new.add(pair.new)
             for side, audit in enumerate(self._audits):
@@ -437,6 +439,7 @@ class _Tally:
             rerun=reader.rerun,
             edited=self._edited,
             reused_tools=origin.reused_tools if origin else (),
+            without_receipts=self._without_receipts,
             live_rows=origin.live_rows if origin else 0,
             untried_effects=origin.untried_effects if origin else (),
             has_missed_cache=origin is not None and has_missed_cache(self._new.cost, self._rows),

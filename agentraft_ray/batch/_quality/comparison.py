@@ -172,6 +172,8 @@ class BatchComparison:
         reused_tools: The tools and guards' rules that have returned the batch's recorded results in
             an experiment. An edited tool or rule runs instead.
         untried_effects: The effects whose code was edited, which an experiment never runs.
+        without_receipts: In the confirmation of a diagnosis, the number of compared rows whose new
+            output may lack the result of a changed effect. Only a label can judge them as wrong.
         live_rows: In an experiment on rows with effects, or on collected rows, the number of rows
             in which a tool or rule has run without a recorded result. It may have seen a world
             that has changed since.
@@ -207,6 +209,7 @@ class BatchComparison:
     edited: int
     reused_tools: tuple[str, ...]
     untried_effects: tuple[str, ...]
+    without_receipts: int = 0
     live_rows: int
     has_missed_cache: bool
     collections: tuple[str, ...]
@@ -375,6 +378,11 @@ class BatchComparison:
             yield (
                 "The code of these effects may have changed, and an experiment cannot try it: "
                 f"{', '.join(self.untried_effects)}."
+            )
+        if self.without_receipts:
+            yield (
+                f"In {format_count(self.without_receipts, 'row')}, a changed effect has not run, so "
+                "the output lacks its result. Label such a row by the arguments of its effects."
             )
         if self.live_rows:
             yield (

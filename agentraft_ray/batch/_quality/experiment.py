@@ -84,6 +84,7 @@ class BatchExperiment:
     Attributes:
         drive: Runs some rows of the experiment's table.
         excluded: The keys of the rows that must not be drawn, because they have chosen the version.
+        needs_receipts: See `Origin`.
     """
 
     runner: CoordinatorPort
@@ -94,6 +95,7 @@ class BatchExperiment:
     read_only: frozenset[str]
     confirm: bool | Confirm
     excluded: frozenset[str] = frozenset()
+    needs_receipts: bool = False
 
     async def run(self, settings: BatchSettings, reader: RowReader | None) -> str:
         """Start or continue the experiment, and return its name.
@@ -213,7 +215,11 @@ class BatchExperiment:
 
         def configure(own: Head) -> None:
             assert own.origin is not None
-            own.origin = replace(own.origin, skipped=dict(skipped) or own.origin.skipped)
+            own.origin = replace(
+                own.origin,
+                skipped=dict(skipped) or own.origin.skipped,
+                needs_receipts=self.needs_receipts,
+            )
             own.settings = replace(own.settings, **validate_settings(budget=self.budget))
 
         await table.change_head(configure)
@@ -222,22 +228,19 @@ class BatchExperiment:
         return table
 
     async def _find_existing(self, head: Head) -> BatchTable | None:
-        present = (*await self._read_tried(), self._excluded_digest)
+        present = (*await self._read_tried(), bool(self.excluded))
         for name, own in (await read_experiments(self._client.logs, self.batch.name, head)).items():
-            tried = own.origin and (own.origin.version, own.origin.code, own.origin.excluded)
+            tried = own.origin and (own.origin.version, own.origin.code, own.origin.is_confirmation)
             if tried == present:
                 return BatchTable(self._client.logs, name)
         return None
 
-    @cached_property
-    def _excluded_digest(self) -> str:
-        keys = map(str.encode, sorted(self.excluded))
-        return digest_of_parts(*keys).hex()[:16] if self.excluded else ""
-
     async def create(self, table: BatchTable, head: Head, *, has_probes: bool = False) -> None:
         """Create an empty table that expires with the batch, whose head is `head`."""
         store = self._client.store
-        origin = Origin(self.batch.name, *await self._read_tried(), excluded=self._excluded_digest)
+        origin = Origin(
+            self.batch.name, *await self._read_tried(), is_confirmation=bool(self.excluded)
+        )
         _, [retention] = await store.read_table(
             BATCH_TABLE_PREFIX + self.batch.name, [RETENTION_FIELD]
         )
@@ -338,6 +341,30 @@ class BatchExperiment:
         for entry in rows[:_INSPECTED_ROWS]:
             tools |= (await RecordedCalls.read(self._client.logs, self.batch.run_id(entry))).tools
         return tools - BUILT_IN_READS
+
+    async def check_read_only(self, rows: Sequence[Entry]) -> None:
+        """Raise InvalidConfig if a name in `read_only` belongs to no tool that is known so far."""
+        logs = self._client.logs
+        unknown = self.read_only - BUILT_IN_READS
+        for start in range(0, len(rows), _INSPECTED_ROWS):
+            if unknown:
+                unknown -= await self.list_known_tools(rows[start:])
+        # Another model may call a tool that no row has called. An experiment then stops at it.
+        for name, head in (
+            await read_experiments(logs, self.batch.name) if unknown else {}
+        ).items():
+            table = BatchTable(logs, name)
+            unknown -= await _find_unconfirmed_tools(table)
+            latest = await table.entries([head.size - 1] if head.size else [])
+            for task in (await logs.tasks([*map(table.run_id, latest)])).values():
+                unknown -= {*((task.experiment or ExperimentScope()).read_only or ())}
+        if unknown:
+            known = ", ".join(sorted(await self.list_known_tools(rows))) or "none"
+            raise InvalidConfig(
+                f"read_only must name tools that are not effects ({known}), got "
+                f"{', '.join(sorted(unknown))}. Correct the name. Omit a tool that no row has "
+                "called until an error asks for it."
+            )
 
     def confirm_tools(self, tools: set[str]) -> None:
         """Allow these tools to run, or raise InvalidConfig."""

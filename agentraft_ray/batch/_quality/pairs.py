@@ -47,6 +47,7 @@ _EXPIRED = "whose log has expired"
 _EDITED = "that a reviewer has changed at a step that cannot be compared"
 _ASKED = "whose result depends on a human's answer or refusal"
 _FAILED_OR_REVIEWED = "that fail in one version, and go to review in the other"
+_NO_RECEIPT = "that fail without the result of a changed effect"
 _UNTRIED = "that a reviewer has changed, and that went wrong without that change"
 # This many rows are sorted together. A larger window needs more temporary space, but reads the
 # pages of batches with different orders less often.
@@ -293,6 +294,9 @@ class PairReader:
                     is_unknown = True
                 elif reason := _find_outcome_problem(pair):
                     is_unknown = pair.old.own.status != pair.new.own.status
+                elif pair.new.own.status == "failed" and self.lacks_receipt(pair):
+                    reason = _NO_RECEIPT
+                    is_unknown = True
                 else:
                     pairs.append(pair)
             if reason:
@@ -409,6 +413,12 @@ class PairReader:
             return _problem(old.digests, new.digests)
         return ""
 
+    def lacks_receipt(self, pair: Pair) -> bool:
+        """Return True if the new output may contain the empty result of an imitated effect."""
+        origin = self.new_head.origin
+        has_new_effect = not set(pair.old.effects).issuperset(pair.new.effects)
+        return origin is not None and origin.needs_receipts and has_new_effect
+
     def get_grader(self, pair: Pair) -> Grader:
         """Return the grader of the step at which a row is compared."""
         spec = pair.new.spec
@@ -424,6 +434,8 @@ class PairReader:
             if old != "right":
                 raise
             new = "wrong"  # The new version has lost a class.
+        if new == "wrong" and self.lacks_receipt(pair) and pair.new.mark not in answer.marks:
+            new = "unmeasured"  # Only a human can judge the row, by the arguments of its effects.
         if old == new == "right" and pair.has_other_effects:  # A value does not judge effects.
             old = old if pair.old.mark in answer.marks else "unmeasured"
             new = new if pair.new.mark in answer.marks else "unmeasured"

@@ -12,7 +12,7 @@ from typing import Any, Literal, get_args
 from msgspec import msgpack
 
 from agentraft_ray._batch_table.head import Head
-from agentraft_ray._batch_table.right_answers import LAST_STEP, RightAnswer
+from agentraft_ray._batch_table.right_answers import LAST_STEP, OwnOutput, RightAnswer
 from agentraft_ray._batch_table.table import CHUNK_ROWS, BatchTable, Transaction
 from agentraft_ray._core.log.commands import MAX_BY_CHARS
 from agentraft_ray._core.log.sanitize import plain_text
@@ -223,6 +223,10 @@ class ComparisonAudit:
             right, marks = await _judged_by_value(reader, pair, value)
         else:
             right, marks = _judged_by_choice(_shuffle_sides(draw, pair), choice)
+        # The effects of such a side may be right, but its output is no answer for a real run.
+        lacks_receipt = reader.lacks_receipt(pair)
+        if lacks_receipt:
+            right = pair.old.own.data if marks.get(pair.old.mark or b"") else None
         logs = self._client.logs
         item = f"label {reader.old.run_id(pair.old.entry)}"
         holder = secrets.token_hex(8)
@@ -232,7 +236,9 @@ class ComparisonAudit:
             label = RightAnswer(right, "comparison", marks, time.time(), draw_field(reader))
             author = plain_text(by, MAX_BY_CHARS)
             await self._store(reader.old, reader.old_head, pair.old, label, author)
-            await self._store(reader.new, reader.new_head, pair.new, label, author)
+            # `_store` would keep an output that is marked as right.
+            new = pair.new._replace(own=OwnOutput("unknown")) if lacks_receipt else pair.new
+            await self._store(reader.new, reader.new_head, new, label, author)
         finally:
             await claim_item(logs, item, holder, release=True)
 

@@ -109,7 +109,10 @@ async def test_lines_that_lose_right_rows_are_not_advised(target: float | None) 
     assert "Do not add these arguments" in str(found)
 
 
-async def test_rows_that_need_the_result_of_a_new_effect_are_reported() -> None:
+@pytest.mark.parametrize("has_answers", [True, False])
+async def test_rows_that_need_the_result_of_a_changed_effect_are_judged_by_labels(
+    has_answers: bool,
+) -> None:
     sums = Sums(1, errors={1: 0.4})
 
     def transfer(amount: int) -> int:
@@ -122,15 +125,104 @@ async def test_rows_that_need_the_result_of_a_new_effect_are_reported() -> None:
     async with ModelServer(sums) as server:
         pipeline = Pipeline([*sums.steps(server.base_url("openai")), Step("pay", pay)])
         async with wrap(pipeline, store="memory", prices=PRICES) as coordinator:
+            batch = coordinator.batch(**sums.table(40, has_answers=has_answers)).aio
+            await batch.run()
+            found = await batch.diagnose(**MODELS)
+            assert found.comparison
+            # The vote repairs every row, but the repaired payments cannot run.
+            repaired = found.comparison.differing
+            assert (repaired > 1, found.confirmed, len(sums.payments)) == (True, None, 40)
+            assert f"In {repaired} rows, a changed effect has not run" in str(found)
+
+            audit = ComparisonAudit(coordinator.client, "sums", found.comparison.new.name)
+            await audit.draw(20)
+            while item := await audit.claim_next("ann"):
+                is_first = "0001" in item.effects[0][0]
+                await audit.label(item.row_id, "first" if is_first else "second", by="ann")
+            labelled = await batch.diagnose(**MODELS)
+    assert labelled.comparison
+    assert labelled.comparison.right_change.value == pytest.approx(repaired / 20)
+    # The empty result of the imitated effect must not become a row's right answer.
+    assert 0 not in [row["right_answer"] for row in labelled.comparison.differences()]
+    if has_answers:
+        assert labelled.confirmed
+        rates = labelled.confirmed
+        assert (rates.right_before.count, rates.right.count) == (20 - repaired, 20)
+
+
+async def test_changed_effect_needs_no_label_if_the_result_ignores_it() -> None:
+    async with finished(Sums(1, errors={1: 0.3}, hard={1: 0.4}), 40, pays=True) as (_, batch):
+        found = await batch.diagnose(**MODELS)
+    assert found.confirmed
+    assert found.confirmed.wrong.count
+    assert "effect has not run" not in str(found)
+    assert "at least" not in str(found)
+
+
+async def test_row_that_fails_without_the_result_of_a_changed_effect_is_left_out() -> None:
+    sums = Sums(1, errors={1: 0.4})
+
+    def transfer(amount: int) -> dict[str, int]:
+        return {"paid": amount}
+
+    async def pay(ctx: StepContext) -> int:
+        receipt = await ctx.once("pay", transfer, ctx.outputs["s1"].total)
+        return receipt["paid"]
+
+    async with ModelServer(sums) as server:
+        steps = [*sums.steps(server.base_url("openai")), Step("pay", pay, max_retries=0)]
+        async with wrap(Pipeline(steps), store="memory", prices=PRICES) as coordinator:
             batch = coordinator.batch(**sums.table(40)).aio
             await batch.run()
             found = await batch.diagnose(**MODELS)
-    assert found.confirmed
-    # The vote repairs every row, but the repaired payments cannot run.
-    repaired = 20 - found.confirmed.right_before.count
-    assert (repaired > 1, len(sums.payments)) == (True, 40)
-    assert "Right with these lines: at least" in str(found)
-    assert f"The gain may be larger: in {repaired} rows" in str(found)
+    assert found.comparison
+    left_out = 20 - found.comparison.rows
+    assert (left_out > 1, found.comparison.unknown, found.confirmed) == (True, left_out, None)
+    assert f"fail without the result of a changed effect: {left_out}." in str(found)
+
+
+async def test_changed_draw_keeps_the_confirmation() -> None:
+    sums = Sums(1, errors={1: 0.4})
+    async with finished(sums, 44) as (coordinator, batch):
+        found = await batch.diagnose(**MODELS)
+        assert found.comparison
+        tried = {
+            row.id for row in await coordinator.batch(name=found.comparison.new.name).aio.rows()
+        }
+        for drawn in sorted({str(number) for number in range(44)} - tried)[:2]:
+            await coordinator.client.erase(batch="sums", row=drawn)
+        sums.calls.clear()
+        again = await batch.diagnose(**MODELS)
+    assert (again.confirmed, sums.calls["small"]) == (found.confirmed, 0)
+    assert again.steps[0].rows == 20
+
+
+@pytest.mark.parametrize("cached", [0, 900])
+async def test_prompt_cache_is_mentioned_only_if_the_batch_has_used_it(cached: int) -> None:
+    sums = Sums(1, errors={1: 0.4})
+
+    def script(request: Any) -> Reply:
+        return replace(sums(request), tokens=(1_000, 30), tokens_cached=cached)
+
+    async with ModelServer(script) as server:
+        pipeline = sums.pipeline(server.base_url("openai"))
+        async with wrap(pipeline, store="memory", prices=PRICES) as coordinator:
+            batch = coordinator.batch(**sums.table(40, has_answers=bool(cached))).aio
+            await batch.run()
+            has_used_cache, cached = bool(cached), 0
+            found = await batch.diagnose(**MODELS)
+    assert ("prompt cache" in str(found)) == has_used_cache
+
+
+async def test_errors_of_the_second_model_do_not_prolong_the_probes() -> None:
+    class CarelessSecondModel(Sums):
+        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+            error = model == "other" and value % 100_000 == 0
+            return {"total": value + step + error, "note": "done"}
+
+    async with finished(CarelessSecondModel(1), 80) as (_, batch):
+        found = await batch.diagnose(**MODELS, sample=0)
+    assert [(step.rows, step.disputed > 0, step.overruled) for step in found.steps] == [(40, 1, 0)]
 
 
 async def test_healthy_pipeline_gets_no_vote_and_no_experiment() -> None:
@@ -195,6 +287,7 @@ async def test_invalid_arguments_are_rejected_before_anything_is_paid() -> None:
             ({"strong": [STRONG]}, "strong must be the name of one model"),
             ({"target": "0.9", "sample": 1}, "target must be between"),
             ({"target": 0.9}, "needs a confirmation"),
+            ({"read_only": ["serach"]}, "read_only must name tools .* got serach"),
         ]
         for arguments, message in cases:
             with pytest.raises(InvalidConfig, match=message):

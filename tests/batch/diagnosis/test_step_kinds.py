@@ -4,6 +4,7 @@ import enum
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -40,7 +41,8 @@ async def diagnose(steps: list[Step], *calls: dict[str, Any], **columns: Any) ->
         batch = coordinator.batch(rows, name="rows", id_column="id", goal="Go", max_concurrency=1)
         assert (await batch.aio.run()).succeeded == 20
         for call in calls or [{}]:
-            found = await batch.aio.diagnose(second="second", strong="strong", sample=0, **call)
+            with pytest.raises(InvalidConfig) if call.pop("fails", False) else nullcontext():
+                found = await batch.aio.diagnose(second="second", strong="strong", sample=0, **call)
     return found
 
 
@@ -133,6 +135,10 @@ async def test_tool_runs_again_only_if_it_is_confirmed() -> None:
     assert not calls["search"]
     found = await diagnose(steps, {"confirm": lambda _: True})
     assert ([*found.plan], bool(calls["search"])) == (["read"], True)
+    # No row has called the second tool, so its name is known only from the stopped probes.
+    stopped = {"read_only": ["look_up"], "fails": True}
+    both = {"read_only": ["look_up", "search"]}
+    assert [*(await diagnose(steps, stopped, both, both)).plan] == ["read"]
 
 
 async def test_approved_outputs_are_probed_and_edited_ones_are_not() -> None:
