@@ -419,9 +419,16 @@ class Step:
 
     @property
     def _nodes(self) -> Mapping[str, Any]:
-        """The pipeline of each checked node of the step's graph, by the node's name."""
+        """The pipeline of each checked node of the step's graph, by the node's name.
+
+        A child with a node's function takes that node's place. A diagnosis adds votes in this way.
+        """
         nodes: Mapping[str, Any] = getattr(self.fn, "__dict__", {}).get("checked_nodes", {})
-        return nodes
+        if not nodes:
+            return nodes
+        children: list[Any] = [child for child in self.children if _is_node_pipeline(child)]
+        by_function = {child.block[0].fn: child for child in children}
+        return {key: by_function.get(node.block[0].fn, node) for key, node in nodes.items()}
 
     @property
     def _is_node(self) -> bool:

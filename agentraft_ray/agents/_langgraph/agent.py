@@ -171,13 +171,13 @@ def langgraph(
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
         if nodes:
-            _check_step(run, nodes)
+            declared = _find_declared_nodes(run, nodes)
         config, runtime_context = await configure(run, ctx)
         request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
         if nodes:
             needs_outputs = callable(context) or callable(configurable)
-            run.visits = Visits(run, nodes, needs_outputs=needs_outputs)
+            run.visits = Visits(run, declared, needs_outputs=needs_outputs)
             run.visits.generated.add(initial, is_generated=False)
         # A graph around this run must not become the parent of this graph.
         with assigned(var_child_runnable_config, None):
@@ -205,10 +205,11 @@ def langgraph(
     return function
 
 
-def _check_step(run: GraphRun, nodes: Mapping[str, CheckedNode]) -> None:
-    """Fail a step that does not declare its graph's checked nodes, or whose task hides `state`."""
+def _find_declared_nodes(run: GraphRun, nodes: Mapping[str, CheckedNode]) -> dict[str, CheckedNode]:
+    """Return the nodes with their step's settings. Fail if it lacks one, or hides `state`."""
     declared = run.journal.step._nodes
-    if any(declared.get(key) is not node.pipeline for key, node in nodes.items()):
+    functions = {pipeline.block[0].fn for pipeline in declared.values()}
+    if any(node.pipeline.block[0].fn not in functions for node in nodes.values()):
         run.reject(
             "A graph with checks= must be its step's function, but another function has called "
             "it. Write Step(name, langgraph(...)), and use prompt= and output= for your own code."
@@ -218,6 +219,7 @@ def _check_step(run: GraphRun, nodes: Mapping[str, CheckedNode]) -> None:
             f"The task of a graph with checks= must not have an input named {STATE!r}, because "
             "the checks of its nodes receive the graph's state under that name. Rename the input."
         )
+    return {key: node._replace(pipeline=declared[key]) for key, node in nodes.items()}
 
 
 def _initial_state(request: Any, messages: str) -> Any:

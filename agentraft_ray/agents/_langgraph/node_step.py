@@ -184,7 +184,7 @@ def _as_graph_context(run: GraphRun, arguments: NodeArguments) -> StepContext:
         run.ctx,
         task=dataclasses.replace(task, inputs=inputs),
         outputs=run.codec.decode(arguments.outputs),
-        run_id=task.parent,
+        run_id=task.parent or run.ctx.run_id,  # The probe of a diagnosis has no parent.
         step_name=arguments.step,
     )
 

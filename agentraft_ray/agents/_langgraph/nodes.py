@@ -98,11 +98,15 @@ def build_checked_nodes(
             _check_acting_node(key, settings)
         else:
             _check_repeatable_node(key, place, options)
-        if settings.vote and settings.vote.key is None:
-            settings = replace(settings, vote=_with_message_key(settings.vote, place))
+        # Equal messages agree in a vote, although each has a new id.
+        message_keys = dict.fromkeys(list_message_fields(place.graph.channels), describe_messages)
+        if settings.vote and settings.vote.key is None and message_keys:
+            vote = replace(settings.vote, key=keys.fields(**message_keys))
+            settings = replace(settings, vote=vote)
         function = build_node_function(
             graph, place.graph, place.name, key, options, configure, takes_hint=not acts
         )
+        vars(function).update(acts=acts, message_keys=message_keys)  # For a diagnosis.
         pipeline = Pipeline([_build_step(key, function, settings, acts=acts)], key)
         is_function = not (
             _always_acts(place) or isinstance(place.graph.nodes[place.name].bound, Pregel)
@@ -162,14 +166,6 @@ def _check_repeatable_node(key: str, place: _GraphNode, options: AgentOptions) -
             f"The node {key!r} has the effects {effects}, so a rejection cannot repeat it. List "
             f"one of its own nodes, such as '{key}/model', or pass Node(check, acts=True)."
         )
-
-
-def _with_message_key(vote: Vote, place: _GraphNode) -> Vote:
-    """Return a vote in which equal messages agree, although each has a new id."""
-    names = list_message_fields(place.graph.channels)
-    return (
-        replace(vote, key=keys.fields(**dict.fromkeys(names, describe_messages))) if names else vote
-    )
 
 
 def _build_step(key: str, function: Callable[..., Any], settings: Node, *, acts: bool) -> Step:

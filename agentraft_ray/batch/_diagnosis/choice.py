@@ -52,7 +52,8 @@ def score_step(finding: StepFinding, protection: Protection | None) -> Score:
             rate, usd = 0.0, strong
         case "review":
             rate, usd = 0.0, own + strong
-    return Score(min(rate * finding.harmful_share, _MAX_RATE), usd)
+    visits = finding.subject.visits
+    return Score(min(visits * rate * finding.harmful_share, _MAX_RATE), visits * usd)
 
 
 def score_plan(findings: Sequence[StepFinding], plan: Plan) -> Score:

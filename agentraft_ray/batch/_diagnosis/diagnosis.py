@@ -28,12 +28,13 @@ class StepDiagnosis:
     """The measurements of one step. For free text, the judge takes the place of both models.
 
     Attributes:
-        name: The name of the step.
+        name: The name of the step, or "step/node" for a checked node.
         rows: The number of rows that the second model has answered.
         disputed: The share of those rows in which it disagrees with the stored output.
         overruled: The estimated share in which the strong model disagrees with it.
+        is_suspect: Whether at least two outputs were overruled.
         followed: The number of overruled outputs that were replaced and followed. It is 0 for
-            free text, and if at most one output was overruled.
+            free text and checked nodes, and unless the step is suspect.
         harmful: The number of those that change the row's result or its effects.
         fields: The fields of a record that were overruled, most frequent first.
         advice: "escalate", "strong", "review", "judge", or None to leave the step as it is.
@@ -44,6 +45,7 @@ class StepDiagnosis:
     rows: int
     disputed: float
     overruled: float
+    is_suspect: bool
     followed: int = 0
     harmful: int = 0
     fields: tuple[str, ...] = ()
@@ -62,7 +64,7 @@ class Diagnosis:
             second model and `overruled` by the strong one, the number of `followed` outputs and of
             the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
         unmeasured: The reason for each step or field that could not be measured, by name.
-        plan: The arguments to add to each `Step`, as source code, by the step's name. It is
+        plan: The arguments to add to each `Step` or `Node`, as source code, by name. It is
             kept if the confirmation shows a loss, so check the `gain` or the comparison's verdict.
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
@@ -170,7 +172,7 @@ class Diagnosis:
         return rates.gain.high < 0 and not (misses_target and rates.in_review.count)
 
     def _step_lines(self) -> Iterator[str]:
-        shown = [step for step in self.steps if step.followed or step.advice]
+        shown = [step for step in self.steps if step.is_suspect or step.advice]
         header = ("Step", "Rows", "Disputed", "Overruled", "Changes result", "Advice", "Cost", "")
         if shown:
             yield "\n" + table_text([header, *map(_cells, shown)])
@@ -228,7 +230,7 @@ def _cells(step: StepDiagnosis) -> tuple[object, ...]:
         step.rows,
         f"{step.disputed:.0%}",
         f"{step.overruled:.0%}",
-        f"{step.harmful} of {step.followed}" if step.followed else "",
+        f"{step.harmful} of {step.followed}" if step.followed else "not tested",
         step.advice or "leave",
         f"{step.added_cost:+.0%}" if step.advice else "",
         f"in {', '.join(step.fields[:_MAX_FIELDS])}" if step.fields else "",

@@ -163,8 +163,8 @@ async def examine(
         unusable = [reply for reply in finding.strong if reply.data is None]
         problem = "the strong model has no usable output"
         if reason := explain_unusable(problem, unusable, len(finding.strong)):
-            unmeasured[finding.subject.step.name] = reason
-    measured = [finding for finding in findings if finding.subject.step.name not in unmeasured]
+            unmeasured[finding.subject.name] = reason
+    measured = [finding for finding in findings if finding.subject.name not in unmeasured]
     return measured, unmeasured
 
 
@@ -182,26 +182,22 @@ async def _try_models(
     prober: Prober, subjects: Sequence[Subject]
 ) -> tuple[list[StepFinding], dict[str, str]]:
     """Run each step once with both models, to see whether it calls the model that it is given."""
-    requests = [
-        ProbeCall(subject.rows[0], subject.position, model)
-        for subject in subjects
-        for model in subject.models
-    ]
+    trials = [(subject, model) for subject in subjects for model in subject.models]
+    requests = [ProbeCall(subject.rows[0], subject.position, model) for subject, model in trials]
     client = prober.experiment.runner.client
     unmeasured = {}
-    for request, reply in zip(requests, await prober.run(requests), strict=True):
-        name = prober.compiled.plan.name(request.step)
+    for (subject, voter), reply in zip(trials, await prober.run(requests), strict=True):
+        name = subject.name
         if reply.entry.status != "succeeded":
-            unmeasured[name] = f"its first probe with {request.voter} failed: {reply.entry.reason}"
+            unmeasured[name] = f"its first probe with {voter} failed: {reply.entry.reason}"
             continue
         called = (await read_row(client, prober.table, reply.entry)).models[0]
-        if not called or not all(is_same_model(model, request.voter) for model in called):
+        if not called or not all(is_same_model(model, voter) for model in called):
             unmeasured[name] = "it does not call the model in ctx.voter"
-    functions = prober.compiled.functions
     findings = [
-        StepFinding(subject, replace(functions[subject.position], key=subject.key))
+        StepFinding(subject, replace(subject.function, key=subject.key))
         for subject in subjects
-        if subject.step.name not in unmeasured
+        if subject.name not in unmeasured
     ]
     return findings, unmeasured
 

@@ -46,7 +46,10 @@ class _Change:
 
 async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
     """Set `StepFinding.followed`. A step whose first changes all reach the result needs no more."""
-    suspects = [finding for finding in findings if finding.is_suspect]
+    # A graph cannot continue from a replaced update, so the errors of a node count as harmful.
+    suspects = [
+        finding for finding in findings if finding.is_suspect and not finding.subject.step._is_node
+    ]
     for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
         changes = {
             _Change(row, {finding.subject.position: data}): finding
@@ -68,7 +71,7 @@ async def needs_receipts(
     """
     by_effect = defaultdict(list)
     for row in rows:
-        for name in {effect.name for effect in row.entry.effects}:
+        for name in {effect.name for effect in row.entry.effects if effect.result != "null"}:
             by_effect[name].append(row)
     tested = {row for acting in by_effect.values() for row in acting[:_FIRST_FOLLOWED]}
     changes = [_Change(row, {}, has_receipts=False) for row in rows if row in tested]

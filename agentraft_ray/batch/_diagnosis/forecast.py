@@ -21,7 +21,7 @@ def describe_forecast(
         rows = len(subject.rows)
         least += min(rows, QUIET_ROWS) * second + FIRST_SPOT_CHECKS * strong
         most += rows * (second + strong)
-        added += second + strong
+        added += subject.visits * (second + strong)
     text = (
         f"Forecast: probing {format_count(len(subjects), 'step')} on up to {len(drawn.rows)} rows "
         f"costs about {_usd_text(least)} if no step errs, and {_usd_text(most)} if all do."

@@ -74,8 +74,12 @@ class BatchDiagnosis:
         await refresh_rows(coordinator.client, table)
         await self._check_and_draw(coordinator)
         rows = self._drawn.rows
-        subjects, judged, unmeasured = find_subjects(
-            coordinator.compiled, rows, self.models, has_judge=self.judge is not None
+        subjects, judged, unmeasured = await find_subjects(
+            coordinator.client,
+            coordinator.compiled,
+            rows,
+            self.models,
+            has_judge=self.judge is not None,
         )
         rules = self._build_experiment(coordinator)
         entries = [row.entry for row in rows]

@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from agentraft_ray._core.log.outputs import AncestorOutputs, output_types
+from agentraft_ray._core.log.tasks import restore_task
 from agentraft_ray._core.protocol.data.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._core.worker.journal.call import history_of
 from agentraft_ray._core.worker.running_step import RunningStep
 from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import NonRetryableError, OutputMismatch, OutputRejected
 from agentraft_ray.pipeline import Pipeline, Step, StepContext
 from agentraft_ray.taxonomy import VerdictKind
@@ -75,13 +77,22 @@ def build_probe_pipeline(
         ctx.step_name = step.name
         if judge is not None:
             return _judge_output(judge, ctx, step, given.value(position))
+        voting = protected.block[position]
+        output_type = output_types(pipeline)[position]
+        if scope.probe.visit is not None:
+            node = step._nodes[scope.probe.node]
+            [step] = node.block
+            [voting] = voting._nodes[scope.probe.node].block
+            [output_type] = output_types(node)
+            ctx.step_name = step.name
+            ctx.task = restore_task(scope.probe.visit, pipeline)
         if scope.probe.voter:
             ctx.voter = scope.probe.voter
-            ctx.voters = protected.block[position]._stages
+            ctx.voters = voting._stages
         elif step._stages:
             ctx.voter = step._stages[0][0]
             ctx.voters = step._stages
-        return _encode_output(given, position, step(ctx))
+        return _encode_output(given, step, output_type, step(ctx))
 
     timeouts = [step.timeout_s for step in pipeline.block if step.timeout_s]
     timeout_s = max(timeouts) if len(timeouts) == len(pipeline.block) else None
@@ -89,12 +100,14 @@ def build_probe_pipeline(
     return Pipeline([only], f"{pipeline.name} probes", on_undecided="fail")
 
 
-async def _encode_output(given: _GivenOutputs, position: int, output: Any) -> dict[str, Any]:
+async def _encode_output(
+    given: _GivenOutputs, step: Step, output_type: OutputType, output: Any
+) -> dict[str, Any]:
     # A prompt has already passed its reply through the type's validators.
-    is_typed = given.pipeline.block[position]._is_prompt
+    is_typed = step._is_prompt
     try:
         value = await output if inspect.isawaitable(output) else output
-        data = output_types(given.pipeline)[position].encode(value, "typed" if is_typed else None)
+        data = output_type.encode(value, "typed" if is_typed else None)
     except OutputRejected, OutputMismatch:
         data = None
     return {"data": data, "read": sorted(given.read)}

@@ -129,7 +129,7 @@ class Prober:
             return await self.run(requests)  # The allowed tools are part of a probe's key.
         replies = [await self._read_reply(entries[row.key]) for row in rows]
         for request, reply in zip(requests, replies, strict=True):
-            if request.voter and reply.data is not None:
+            if request.voter and reply.data is not None and not request.row.node:
                 self.read.setdefault(request.step, set()).update(reply.read)
         return replies
 
@@ -152,11 +152,11 @@ class Prober:
             self._scopes[row] = await self.experiment.build_scope(row.entry)
         scope = self._scopes[row]
         outputs = {**row.outputs, **request.changed}
-        steps = sorted(self.compiled.plan.ancestors(request.step))
+        steps = [] if row.node else sorted(self.compiled.plan.ancestors(request.step))
         if request.is_judged:
             steps.append(request.step)
         given = tuple((step, outputs[step]) for step in steps)
-        probe = Probe(request.step, request.voter, given)
+        probe = Probe(request.step, request.voter, given, row.node, row.visit)
         tools = scope.read_only if runs_code(self.compiled.pipeline.block[request.step]) else ()
         content = digest_of_parts(row.entry.content, msgpack.encode((probe, tools)))
         if not request.has_receipts:

@@ -22,16 +22,17 @@ def with_plan(
     unprotected = score_plan(findings, {}).usd
     usd = max(usd, unprotected) or 1.0
     ranked = list[tuple[bool, float, StepDiagnosis]]()
-    lines = dict[int, tuple[str, str]]()
+    lines = dict[tuple[int, str], str]()
     for finding in findings:
         subject = finding.subject
         score = score_step(finding, None)
         advice = plan.get(finding)
         step = StepDiagnosis(
-            name=subject.step.name,
+            name=subject.name,
             rows=finding.rows,
             disputed=finding.disputes / finding.rows,
             overruled=finding.overruled_rate,
+            is_suspect=finding.is_suspect,
             followed=len(finding.followed),
             harmful=sum(finding.followed),
             fields=tuple(name for name, _ in finding.fields.most_common()),
@@ -40,7 +41,7 @@ def with_plan(
         )
         ranked.append((finding.is_harmful, score.overruled, step))
         if advice:
-            lines[subject.position] = step.name, subject.line(advice)
+            lines[subject.position, step.name] = subject.line(advice)
     for verdicts in judged:
         rate = verdicts.rejected / verdicts.rows
         step = StepDiagnosis(
@@ -48,17 +49,18 @@ def with_plan(
             rows=verdicts.rows,
             disputed=rate,
             overruled=rate,
+            is_suspect=verdicts.is_suspect,
             advice="judge" if verdicts.is_suspect else None,
             added_cost=verdicts.usd / usd if verdicts.is_suspect else 0.0,
         )
         ranked.append((verdicts.is_suspect, rate, step))
         if verdicts.is_suspect:
-            lines[verdicts.position] = step.name, verdicts.line
+            lines[verdicts.position, step.name] = verdicts.line
     ranked.sort(key=lambda item: item[:2], reverse=True)
     scores = [score_plan(findings, each) for each in list_plans(findings)]
     return replace(
         found,
         steps=tuple(step for *_, step in ranked),
-        plan=dict(lines[position] for position in sorted(lines)),
+        plan={name: line for (_, name), line in sorted(lines.items())},
         _curve=tuple((1 + (score.usd - unprotected) / usd, score.overruled) for score in scores),
     )

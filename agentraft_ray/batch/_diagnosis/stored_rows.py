@@ -1,6 +1,7 @@
 """The rows that a diagnosis probes, with the stored output, cost and models of each step."""
 
 import contextlib
+import dataclasses
 import heapq
 from collections import defaultdict
 from dataclasses import dataclass
@@ -11,15 +12,17 @@ from msgspec.structs import replace
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.experiments import read_experiments
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray._core.protocol.data.records import CallRecorded, StepCommitted
+from agentraft_ray._core.protocol.data.records import CallRecorded, RunAdmitted, StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
+from agentraft_ray._core.protocol.state.nodes import node_key
+from agentraft_ray._node_runs import list_nodes_by_step
 from agentraft_ray._util.identity import digest
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row"]
+__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row", "read_visit"]
 
 MIN_ROWS = 20
 MAX_ROWS = 120
@@ -35,6 +38,9 @@ class StoredRow:
         models: The names of the models in the steps' recorded calls. It omits the steps whose
             outputs a human has entered.
         parents: The steps that have started a child run or a checked node.
+        visits: The child runs of each checked node that are committed, by step and node.
+        node: The checked node if this is the result of `read_visit`, or "".
+        visit: The task of that node's visit.
     """
 
     entry: Entry
@@ -43,6 +49,9 @@ class StoredRow:
     costs: dict[int, Cost]
     models: dict[int, set[str]]
     parents: set[int]
+    visits: dict[tuple[int, str], list[str]]
+    node: str = ""
+    visit: TaskRecord | None = None
 
 
 @dataclass(frozen=True)
@@ -71,7 +80,7 @@ async def draw_rows(
 ) -> RowSample:
     """Draw the same random rows in every call. If `confirms`, at least half of the rows remain.
 
-    These include the rows of earlier confirmations, which therefore stay valid if the batch changes.
+    These include the rows of earlier confirmations, which so stay valid if the batch changes.
 
     Raises:
         InvalidConfig: Too few of them have succeeded with this version of the pipeline.
@@ -117,11 +126,32 @@ def _rank(entry: Entry) -> bytes:
 
 async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow:
     """Read the log of a row or of a probe. Raises RunExpired and RunNotFound."""
-    run_id = table.run_id(entry)
-    if (task := (await client.logs.tasks([run_id])).get(run_id)) is None:
-        raise RunNotFound(f"Run {run_id} was not found in the store.", run_id=run_id)
-    task = replace(entry.relocate_files(task), is_graded=False)
-    row = StoredRow(entry, task, {}, {}, defaultdict(set), set())
+    return await _read_run(client, table.run_id(entry), entry)
+
+
+async def read_visit(client: Client, row: StoredRow, step: int, node: str) -> StoredRow:
+    """Return a row in which one random visit of a node takes the place of its graph's step.
+
+    Several visits of one row would be no independent trials.
+    """
+    run_id = min(row.visits[step, node], key=lambda run_id: digest(run_id.encode()))
+    visit = await _read_run(client, run_id, row.entry)
+    task = visit.task
+    return dataclasses.replace(
+        row,
+        outputs={step: visit.outputs[0]},
+        costs={step: visit.costs[0]},
+        models={step: visit.models[0]},
+        node=node,
+        visit=TaskRecord(task.goal, task.inputs, "", visit=task.visit, enums=task.enums),
+    )
+
+
+async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
+    admitted = await client.logs.with_node_inputs(await client.logs.first_record(run_id))
+    assert isinstance(admitted, RunAdmitted)
+    task = replace(entry.relocate_files(admitted.task), is_graded=False)
+    row = StoredRow(entry, task, {}, {}, defaultdict(set), set(), defaultdict(list))
     async for state, record in client.logs.replay(run_id):
         match record:
             case StepCommitted(certificate=verdict):
@@ -136,4 +166,8 @@ async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow
                 row.parents.add(record.step)
             case CallRecorded(details=details) if details and details.kind == "model":
                 row.models[record.step].add(details.name)
+    for step, visits in list_nodes_by_step(state).items():
+        for visit in visits:
+            if visit.status == "committed":
+                row.visits[step, node_key(visit.name)].append(visit.run_id)
     return row

@@ -381,8 +381,8 @@ class BatchComparison:
             )
         if self.without_receipts:
             yield (
-                f"In {format_count(self.without_receipts, 'row')}, a changed effect has not run, so "
-                "the output lacks its result. Label such a row by the arguments of its effects."
+                f"In {format_count(self.without_receipts, 'row')}, a changed effect has not run, "
+                "and the output may lack its result. Label such a row by its effects' arguments."
             )
         if self.live_rows:
             yield (

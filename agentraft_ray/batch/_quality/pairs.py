@@ -292,11 +292,8 @@ class PairReader:
                 if isinstance(pair := await self._rewind_to_first_edit(sides), str):
                     reason = pair
                     is_unknown = True
-                elif reason := _find_outcome_problem(pair):
-                    is_unknown = pair.old.own.status != pair.new.own.status
-                elif pair.new.own.status == "failed" and self.lacks_receipt(pair):
-                    reason = _NO_RECEIPT
-                    is_unknown = True
+                elif reason := self._find_outcome_problem(pair):
+                    is_unknown = reason == _NO_RECEIPT or pair.old.own.status != pair.new.own.status
                 else:
                     pairs.append(pair)
             if reason:
@@ -413,6 +410,17 @@ class PairReader:
             return _problem(old.digests, new.digests)
         return ""
 
+    def _find_outcome_problem(self, pair: Pair) -> str:
+        """Return why the outcomes of a row cannot be compared, or ""."""
+        statuses = {side.own.status for side in pair}
+        if "unknown" in statuses:
+            return NO_OUTCOME
+        if statuses == {"failed", "in_review"}:  # Neither has shipped, but a review gives a result.
+            return _FAILED_OR_REVIEWED
+        if pair.new.own.status == "failed" and self.lacks_receipt(pair):
+            return _NO_RECEIPT
+        return ""
+
     def lacks_receipt(self, pair: Pair) -> bool:
         """Return True if the new output may contain the empty result of an imitated effect."""
         origin = self.new_head.origin
@@ -467,16 +475,6 @@ class PairReader:
             )
         except UNGRADABLE:
             return "unmeasured"
-
-
-def _find_outcome_problem(pair: Pair) -> str:
-    """Return why the outcomes of a row cannot be compared, or ""."""
-    statuses = {side.own.status for side in pair}
-    if "unknown" in statuses:
-        return NO_OUTCOME
-    if statuses == {"failed", "in_review"}:  # Neither has shipped, but a review gives a result.
-        return _FAILED_OR_REVIEWED
-    return ""
 
 
 def _depends_on_answer(old: Questions, new: Questions) -> bool:

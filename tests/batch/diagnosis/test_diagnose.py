@@ -151,8 +151,19 @@ async def test_rows_that_need_the_result_of_a_changed_effect_are_judged_by_label
 
 
 async def test_changed_effect_needs_no_label_if_the_result_ignores_it() -> None:
-    async with finished(Sums(1, errors={1: 0.3}, hard={1: 0.4}), 40, pays=True) as (_, batch):
-        found = await batch.diagnose(**MODELS)
+    sums = Sums(1, errors={1: 0.3}, hard={1: 0.4})
+
+    async def pay(ctx: StepContext) -> int:
+        amount: int = ctx.outputs["s1"].total
+        await ctx.once("pay", "receipt {}".format, amount)
+        return amount
+
+    async with ModelServer(sums) as server:
+        pipeline = Pipeline([*sums.steps(server.base_url("openai")), Step("pay", pay)])
+        async with wrap(pipeline, store="memory", prices=PRICES) as coordinator:
+            batch = coordinator.batch(**sums.table(40)).aio
+            await batch.run()
+            found = await batch.diagnose(**MODELS)
     assert found.confirmed
     assert found.confirmed.wrong.count
     assert "effect has not run" not in str(found)

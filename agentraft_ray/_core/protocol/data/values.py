@@ -468,11 +468,15 @@ class Probe(LogValue, frozen=True):
         voter: The model to use, or "" for the step's own model.
         outputs: The position and the encoded output of each of the step's ancestors, and of the
             step itself if its output is judged.
+        node: The checked node of the step that runs in its place, or "".
+        visit: The stored task of one visit of that node.
     """
 
     step: int
     voter: str
     outputs: tuple[tuple[int, bytes], ...]
+    node: str = ""
+    visit: TaskRecord | None = None
 
 
 class ExperimentScope(LogValue, frozen=True):
