@@ -30,9 +30,9 @@ from agentraft_ray._core.compiler.compiled_pipeline import (
 )
 from agentraft_ray._core.compiler.source_digests import is_application, reduced_code, source_digests
 from agentraft_ray._core.compiler.versions import step_versions
-from agentraft_ray._core.engine.definitions import Definition, step_modules
+from agentraft_ray._core.engine.definitions import Definition, application_modules, step_modules
 from agentraft_ray._util.declarations import declaration_on
-from agentraft_ray._util.import_paths import import_object, path_of
+from agentraft_ray._util.import_paths import import_object, path_of, path_of_node
 from agentraft_ray._util.signatures import read_annotations, read_signature
 from agentraft_ray._values.annotations import (
     alias_value,
@@ -44,7 +44,7 @@ from agentraft_ray._values.instances import is_struct_factory, struct_defaults
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect
-from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
 from agentraft_ray.verifier._base import Verifier
@@ -89,6 +89,10 @@ def pickle_with_code(value: Any, modules: set[str] | None = None) -> bytes:
         def reducer_override(self, obj: Any) -> Any:
             if (reduced := _reduced_value(obj)) is not None:
                 return reduced
+            if (place := _find_agent_step(obj)) is not None:
+                if modules is not None:
+                    modules.add(place[0].partition(":")[0])
+                return _import_step_function, place
             # The cache cannot be pickled, and msgspec rebuilds it on demand.
             if isinstance(obj, type) and "__msgspec_cache__" in vars(obj):
                 del obj.__msgspec_cache__  # type: ignore[attr-defined]
@@ -116,6 +120,31 @@ def pickle_with_code(value: Any, modules: set[str] | None = None) -> bytes:
     data = io.BytesIO()
     Pickler(data).dump(value)
     return data.getvalue()
+
+
+def _find_agent_step(obj: Any) -> tuple[str, str] | None:
+    """Return the import path of a pipeline that has an agent's function, and the step's name.
+
+    An agent cannot be pickled, but a variant of its pipeline, as in a diagnosis, can refer to it.
+    """
+    if type(obj) is not types.FunctionType or "defined_at" not in vars(obj):
+        return None
+    for module in application_modules([obj.__module__]):
+        for value in list(getattr(sys.modules.get(module), "__dict__", {}).values()):
+            if type(value) not in (Pipeline, Step) or not (path := path_of(value, [module])):
+                continue
+            for step in as_pipeline(value).block:
+                if step.fn is obj:
+                    return path, step.name
+                for name, node in step._nodes.items():
+                    if node.block[0].fn is obj:
+                        return path_of_node(path, step.name, name), name
+    return None
+
+
+def _import_step_function(path: str, name: str) -> Any:
+    steps = as_pipeline(import_object(path)).block
+    return next(step.fn for step in steps if step.name == name)
 
 
 def _reduced_value(obj: Any) -> Any:

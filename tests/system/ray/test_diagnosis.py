@@ -1,11 +1,13 @@
 """A diagnosis on a cluster. tests/batch/diagnosis covers the behavior in detail."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import pytest
+from langgraph.graph import START, StateGraph
 
 from agentraft_ray import Pipeline, Price, Step, wrap
+from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.cluster import Cluster
 
 pytestmark = pytest.mark.ray
@@ -44,3 +46,32 @@ def test_diagnosis_probes_and_confirms_on_workers_without_an_effect(
     assert found.confirmed
     assert (found.confirmed.right.count, found.confirmed.right.of) == (20, 20)
     assert len((tmp_path / "payments").read_text().split()) == 40
+
+
+class State(TypedDict):
+    number: int
+
+
+def read_number(_: State) -> State:
+    return {"number": read(current_step(sync=True))}
+
+
+GRAPH = StateGraph(State).add_node(read_number).add_edge(START, "read_number").compile()
+READER = langgraph(
+    GRAPH, "", lambda _: {"number": 0}, output="number", checks={"read_number": None}
+)
+NODES = Pipeline([Step("graph", READER)], "diagnosed nodes")
+
+
+def test_diagnosis_reaches_a_checked_node_although_agents_cannot_be_pickled(
+    cluster: Cluster,
+) -> None:
+    rows = [{"id": number, "goal": "Read", "answer": number + 1} for number in range(40)]
+    prices = {"second": Price(1, 1), "strong": Price(10, 10)}
+    with wrap(NODES, cluster=cluster, prices=prices) as coordinator:
+        batch = coordinator.batch(rows, name="nodes", id_column="id", answer_column="answer")
+        batch.run()
+        found = batch.diagnose(second="second", strong="strong")
+    assert [*found.plan] == ["graph/read_number"]
+    assert found.confirmed
+    assert (found.confirmed.right.count, found.confirmed.right.of) == (20, 20)
